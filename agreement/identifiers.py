@@ -35,12 +35,12 @@ class MemberId(NamedTuple):
     number: int
 
     @classmethod
-    def server(cls, number: int) -> "MemberId":
+    def server(cls, number: int) -> MemberId:
         """The server with this configured number."""
         return cls(MemberKind.SERVER, number)
 
     @classmethod
-    def witness(cls, number: int) -> "MemberId":
+    def witness(cls, number: int) -> MemberId:
         """The witness with this configured number."""
         return cls(MemberKind.WITNESS, number)
 

@@ -59,7 +59,7 @@ class Round:
 class HeldCell:
     """A cell that is run by a child process; see `benchmarks.evaluation.held_cell`."""
 
-    def __init__(self, label: str, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, label: str, process: subprocess.Popen[str]) -> None:
         """Wait until the cell is serving."""
         self.label = label
         self._process = process
@@ -80,7 +80,7 @@ class HeldCell:
         used, sent = difference(self._cpu_s(), before), difference(self._carried(), carried)
         return Round(requests, result["throughput_rps"], result["latency_ms"]["p50"], used, sent)
 
-    def _among_clients(self, start: Start) -> "subprocess.Popen[str]":
+    def _among_clients(self, start: Start) -> subprocess.Popen[str]:
         return namespaces.call_in(self._namespace, start) if self._namespace else start()
 
     def _cpu_s(self) -> Sums:

@@ -56,7 +56,7 @@ class _Counts:
 class MeasuredDomain:
     """One domain, driven directly over the wrapper protocol."""
 
-    def __init__(self, label: str, place: Path, process: "subprocess.Popen[bytes]", channel: Channel) -> None:
+    def __init__(self, label: str, place: Path, process: subprocess.Popen[bytes], channel: Channel) -> None:
         """Exchange `Hello` frames with the wrapper; see `running_domain`."""
         self.label = label
         self._place = place

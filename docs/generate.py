@@ -231,7 +231,7 @@ def _option(option: click.Option) -> str:
     return f"- `{names}{value}`{_in_parentheses(notes)}: {_first_sentence(option.help)}"
 
 
-def _metavar(kind: "click.ParamType[Any]") -> str:
+def _metavar(kind: click.ParamType[Any]) -> str:
     if isinstance(kind, click.Choice):
         return "|".join(kind.choices)
     return "N" if kind.name.startswith(("integer", "float")) else kind.name.upper()

@@ -8,8 +8,9 @@ See docs/serve/adapter.md for an example.
 
 import hashlib
 import random
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Callable, List, NamedTuple, Optional, Sequence, Set, cast
+from typing import NamedTuple, cast
 
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, decode_label
 from exec_wrapper.protocol.wire import OPERATOR_PREFIX
@@ -45,7 +46,7 @@ class _Executed(NamedTuple):
     outcome: Outcome
 
 
-def check_adapter(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: Optional[Reopen] = None) -> None:
+def check_adapter(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: Reopen | None = None) -> None:
     """Run all checks against an adapter.
 
     Args:
@@ -94,7 +95,7 @@ def check_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
             applying.apply_updates(updates, up_to)
             _require_cursor(applying, up_to + 1, "apply_updates")
         _require_equal_states(
-            executing, applying, "executing requests versus applying their updates in batches of %d" % batch_size
+            executing, applying, f"executing requests versus applying their updates in batches of {batch_size}"
         )
         _close(executing, applying)
 
@@ -228,7 +229,7 @@ def _is_answered_in_lanes(adapter: ServiceAdapter, executing: ServiceAdapter, re
     reader.end_reads(up_to)
     _require_cursor(adapter, up_to + 1, "end_reads")
     if None in replies:
-        _require_equal_states(adapter, executing, "before and after read declined %r" % request)
+        _require_equal_states(adapter, executing, f"before and after read declined {request!r}")
         return False
     for reply in replies:
         expected, update = executing.execute(request, make_context(executing.cursor()))
@@ -249,7 +250,7 @@ def check_trying(make_adapter: MakeAdapter, requests: Sequence[bytes], seed: int
         return
     source, executing, applying = random.Random(seed), make_adapter(), make_adapter()
     executed = execute_all(executing, requests)
-    present: Set[int] = set()  # The indexes of the requests whose updates are in the overlay.
+    present: set[int] = set()  # The indexes of the requests whose updates are in the overlay.
     while adapter.cursor() <= len(requests):
         first = adapter.cursor() - 1
         window = range(first, min(first + _TRIED_AHEAD, len(requests)))
@@ -274,7 +275,7 @@ def check_trying(make_adapter: MakeAdapter, requests: Sequence[bytes], seed: int
 
 
 def _require_same_try(
-    adapter: Selective, requests: Sequence[bytes], executed: List[_Executed], earlier: range, present: Set[int]
+    adapter: Selective, requests: Sequence[bytes], executed: list[_Executed], earlier: range, present: set[int]
 ) -> None:
     """Stage the updates of the `earlier` requests that share a bucket with the next request, then try that one."""
     request, (context, expected) = requests[earlier.stop], executed[earlier.stop]
@@ -362,11 +363,11 @@ def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests:
     _close(former, adapter, loaded, fed)
 
 
-def _parts_in(adapter: ServiceAdapter, state_format: int) -> List[bytes]:
+def _parts_in(adapter: ServiceAdapter, state_format: int) -> list[bytes]:
     return list(adapter.take_state(adapter.cursor(), state_format, PART_BYTES_MAX))
 
 
-def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> List[_Executed]:
+def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> list[_Executed]:
     """Execute the requests, starting at the adapter's cursor; return their contexts and outcomes."""
     executed = []
     for request in requests:
@@ -379,7 +380,7 @@ def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> List[_Exe
     return executed
 
 
-def state_parts(adapter: ServiceAdapter) -> List[bytes]:
+def state_parts(adapter: ServiceAdapter) -> list[bytes]:
     """Return the parts of a snapshot of the current state."""
     return _parts_in(adapter, adapter.state_format)
 

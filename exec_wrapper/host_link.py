@@ -7,8 +7,8 @@ the reads of an adapter with several lanes. Any thread of the adapter may send a
 import logging
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Callable, Optional
 
 from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted, UpdateNotApplied
 from exec_wrapper.inbox import Inbox
@@ -53,10 +53,10 @@ class HostLink:
         self._link = link
         self._session = Session(adapter, image, self._wait_for_input, self._start_stream, use_lanes=True)
         self._pool = LanePool(self._session, self._write) if self._session.has_lanes else None
-        self._channel: Optional[Channel] = None
+        self._channel: Channel | None = None
         self._write_lock = threading.Lock()
         self._steps_alone = 0
-        self._stream_failure: Optional[BaseException] = None
+        self._stream_failure: BaseException | None = None
         if hasattr(adapter, "use_detaching"):
             adapter.use_detaching(self._pool.detach if self._pool is not None else lambda _lane: False)
         if hasattr(adapter, "use_notice_sender"):
@@ -186,7 +186,7 @@ class HostLink:
 def failure_text(error: BaseException) -> str:
     """Return the text of the `Failed` frame for an exception: its type and message, truncated, without a traceback."""
     kind = UpdateNotApplied if isinstance(error, UpdateNotApplied) else type(error)
-    return bounded_text("%s: %s" % (kind.__name__, error))
+    return bounded_text(f"{kind.__name__}: {error}")
 
 
 def report_failed_start(link: Link, error: BaseException) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
-from typing import Any, Optional
+from typing import Any
 
 
 def install_on_demand(package: str) -> None:
@@ -66,11 +66,9 @@ class _MissWatcher:
 
     def __init__(self, package: str) -> None:
         self._package = package
-        self._importer: Optional[_AliasImporter] = None
+        self._importer: _AliasImporter | None = None
 
-    def find_spec(
-        self, name: str, path: Optional[Sequence[str]], target: Optional[ModuleType] = None
-    ) -> Optional[ModuleSpec]:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if not name.startswith(f"{self._package}."):
             return None
         source = _find_source(name, path)
@@ -102,9 +100,7 @@ class _AliasImporter:
         self._modules = {package + former: current for former, current in modules.items()}
         self._names = names
 
-    def find_spec(
-        self, name: str, path: Optional[Sequence[str]], target: Optional[ModuleType] = None
-    ) -> Optional[ModuleSpec]:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if (current := self._current_path(name)) is None:
             return None
         return ModuleSpec(name, self, origin=name, is_package=not current)  # type: ignore[arg-type]
@@ -120,12 +116,12 @@ class _AliasImporter:
         sys.modules[former] = module
         vars(placeholder).update(vars(module))  # A thread that waits for this import already holds the placeholder.
 
-    def get_code(self, former: str) -> Optional[CodeType]:
+    def get_code(self, former: str) -> CodeType | None:
         """Return the code that `python -m` runs for a former path."""
         spec: Any = importlib.util.find_spec(self._current_path(former) or former, self._package)
         return None if spec.loader is self else spec.loader.get_code(spec.name)
 
-    def _current_path(self, name: str) -> Optional[str]:
+    def _current_path(self, name: str) -> str | None:
         """Return where a former module is now, an empty path for a former package, and None for any other name."""
         if name in self._modules:
             return "" if self._modules[name].endswith("*") else self._modules[name]
@@ -143,7 +139,7 @@ class _AliasImporter:
         return _find_source(module, directories) is not None or self._current_path(name) is not None
 
 
-def _find_source(name: str, directories: Optional[Sequence[str]]) -> Optional[ModuleSpec]:
+def _find_source(name: str, directories: Sequence[str] | None) -> ModuleSpec | None:
     found = PathFinder.find_spec(name, directories)
     # A directory that an upgrade left behind with only `__pycache__` in it is found too, but has no origin.
     return found if found and found.origin else None

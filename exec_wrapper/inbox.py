@@ -1,7 +1,6 @@
 """Turns the bytes of successive connections into messages, and finds where each connection begins."""
 
 from collections import deque
-from typing import Deque, Optional
 
 from exec_wrapper.protocol.framing import HELLO_BYTES, HELLO_PREFIX, FrameDecoder, decode_to_wrapper
 from exec_wrapper.protocol.wire import Hello, ToWrapper, WireError
@@ -12,10 +11,10 @@ class Inbox:
 
     def __init__(self) -> None:
         """Wait for the first `Hello`."""
-        self.messages: Deque[ToWrapper] = deque()
+        self.messages: deque[ToWrapper] = deque()
         self.error = ""
         """Why the input after `messages` is malformed; empty if it is not."""
-        self._decoder: Optional[FrameDecoder[ToWrapper]] = None
+        self._decoder: FrameDecoder[ToWrapper] | None = None
         self._stale = b""
         self._hello_again = HELLO_PREFIX
         """The first bytes of this manager's next `Hello`, which include the epoch of the current connection."""

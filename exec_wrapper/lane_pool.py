@@ -13,7 +13,8 @@ pool starts another if it has too few left.
 
 import contextlib
 import threading
-from typing import Callable, Iterator, NamedTuple, Optional
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from exec_wrapper.errors import LinkClosed
 from exec_wrapper.lanes import Job
@@ -41,11 +42,11 @@ class LanePool:
         self._lock = threading.Lock()
         self._wake_worker = threading.Condition(self._lock)
         self._wake_main = threading.Condition(self._lock)
-        self._channel: Optional[Channel] = None
+        self._channel: Channel | None = None
         """The connection while the pool has the session; None while the main thread has it."""
         self._is_receiving = False
-        self._received: Optional[_Received] = None
-        self._failure: Optional[BaseException] = None
+        self._received: _Received | None = None
+        self._failure: BaseException | None = None
         self._own = threading.local()
         """Its attribute `job` is the job that this thread is running, if any."""
         self._thread_count = self._detached_count = 0
@@ -54,12 +55,12 @@ class LanePool:
     def _start_threads(self) -> None:
         while self._thread_count <= self._session.reads.lanes + self._detached_count:
             # Daemon threads, so that a hanging read cannot prevent the wrapper from exiting.
-            threading.Thread(target=self._work, name="lane-%d" % self._thread_count, daemon=True).start()
+            threading.Thread(target=self._work, name=f"lane-{self._thread_count}", daemon=True).start()
             self._thread_count += 1
 
     def detach(self, lane: int) -> bool:
         """Detach the read that the calling thread runs in `lane`, if possible. Return whether it is detached."""
-        job: Optional[Job] = getattr(self._own, "job", None)
+        job: Job | None = getattr(self._own, "job", None)
         if job is None or job.lane != lane:
             return False
         with self._lock:

@@ -11,16 +11,14 @@ one way: an earlier `Execute` turns out to be a write. Therefore:
    is never taken back.
 """
 
-from typing import List, Optional, Union
-
 from exec_wrapper.protocol.wire import Execute, Read, Sync, SyncBefore
 
 UNANSWERED_MAX = 1024
 UNANSWERED_BYTES_MAX = 64 * 1024 * 1024
 """Nothing starts while this many requests, or replies of this size, wait behind a slow one."""
 
-Request = Union[Read, Execute]
-AnySync = Union[Sync, SyncBefore]
+Request = Read | Execute
+AnySync = Sync | SyncBefore
 
 
 class Job:
@@ -33,9 +31,9 @@ class Job:
         self.request = request
         self.lane = lane
         self.is_done = False
-        self.detached_on: Optional[object] = None
+        self.detached_on: object | None = None
         """Identifies the connection on which the job was detached, if it was."""
-        self.reply: Optional[bytes] = None
+        self.reply: bytes | None = None
         """None while the job runs, and if it was declined."""
 
 
@@ -47,7 +45,7 @@ class Schedule:
         self._lanes = lanes
         self._free = list(reversed(range(lanes)))
         """A stack, so that a light load keeps using the same warm lane."""
-        self._unanswered: List[Union[Job, AnySync]] = []
+        self._unanswered: list[Job | AnySync] = []
         self._reply_bytes = 0
         self._is_draining = False  # Nothing starts until `take_back`.
 
@@ -80,7 +78,7 @@ class Schedule:
         """
         self._unanswered.append(sync)
 
-    def finish(self, job: Job, reply: Optional[bytes]) -> List[Job]:
+    def finish(self, job: Job, reply: bytes | None) -> list[Job]:
         """Record a job's reply, or None if it was declined. Return the jobs to answer now, in order."""
         job.is_done, job.reply = True, reply
         self._reply_bytes += len(reply or b"")
@@ -94,12 +92,12 @@ class Schedule:
                 return False
         return True
 
-    def detach(self, job: Job) -> List[Job]:
+    def detach(self, job: Job) -> list[Job]:
         """Forget a running job. Return the jobs to answer now, in order. Requires `can_detach`."""
         self._unanswered.remove(job)
         return self._free_lane(job)
 
-    def _free_lane(self, job: Job) -> List[Job]:
+    def _free_lane(self, job: Job) -> list[Job]:
         self._free.append(job.lane)
         answered = self._release()
         self._reply_bytes -= sum(len(done.reply or b"") for done in answered)
@@ -107,16 +105,16 @@ class Schedule:
         self._is_draining |= is_sync_next
         return answered
 
-    def take_back(self) -> List[Union[Job, AnySync]]:
+    def take_back(self) -> list[Job | AnySync]:
         """Remove and return everything that is unanswered, in order. Requires `is_idle`."""
         taken, self._unanswered = self._unanswered, []
         self._reply_bytes, self._is_draining = 0, False
         return taken
 
-    def _release(self) -> List[Job]:
+    def _release(self) -> list[Job]:
         """Remove and return the jobs whose answers may leave, by rules 1 and 2."""
-        answered: List[Job] = []
-        kept: List[Union[Job, AnySync]] = []
+        answered: list[Job] = []
+        kept: list[Job | AnySync] = []
         are_earlier_answered = True
         for entry in self._unanswered:
             if not isinstance(entry, Job):

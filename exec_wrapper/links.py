@@ -10,8 +10,9 @@ import os
 import socket
 import stat
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable, Dict, Optional, Protocol, Tuple
+from typing import Protocol
 
 from exec_wrapper.errors import LinkClosed, UsageError
 from exec_wrapper.restoring import become_domain, is_unnamed
@@ -71,7 +72,7 @@ class SocketChannel:
         try:
             self._connection.sendall(data)
         except OSError as error:
-            raise LinkClosed("the connection closed: %s" % error) from error
+            raise LinkClosed(f"the connection closed: {error}") from error
 
     def close(self) -> None:
         with contextlib.suppress(OSError):  # The peer has already closed it.
@@ -113,7 +114,7 @@ class VirtioLink:
         self._name = name
         self._ports = ports
         self._devices = devices
-        self._descriptor: Optional[int] = None
+        self._descriptor: int | None = None
 
     def open_channel(self) -> Channel:
         """Open the port on the first call. Later calls follow a disconnect of the host, and wait `RETRY_S` first."""
@@ -194,16 +195,16 @@ def open_link(spec: str) -> Link:
     """
     kind, _, rest = spec.partition(":")
     if not rest or kind not in _OPENERS:
-        raise UsageError("invalid link %r; use one of %s" % (spec, ", ".join(k + ":…" for k in _OPENERS)))
+        raise UsageError("invalid link {!r}; use one of {}".format(spec, ", ".join(k + ":…" for k in _OPENERS)))
     try:
         return _OPENERS[kind](rest)
     except OSError as error:
-        raise UsageError("cannot open the link %s: %s" % (spec, error)) from error
+        raise UsageError(f"cannot open the link {spec}: {error}") from error
 
 
 def _listen_unix(path: str) -> Link:
     if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
-        raise UsageError("the socket path %r has more than %d bytes; use a shorter path" % (path, UNIX_PATH_BYTES_MAX))
+        raise UsageError(f"the socket path {path!r} has more than {UNIX_PATH_BYTES_MAX} bytes; use a shorter path")
     if os.path.exists(path) and stat.S_ISSOCK(os.stat(path).st_mode):
         os.unlink(path)  # Left behind by an earlier wrapper process.
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -227,11 +228,11 @@ def _listen_tcp(address: str) -> Link:
 
 def _listen_inherited(number: str) -> Link:
     if not number.isdigit():
-        raise UsageError("%r is not a file descriptor number" % number)
+        raise UsageError(f"{number!r} is not a file descriptor number")
     return ListeningLink(socket.socket(fileno=int(number)))
 
 
-def connect_unix(path: str, timeout_s: Optional[float] = None) -> socket.socket:
+def connect_unix(path: str, timeout_s: float | None = None) -> socket.socket:
     """Like `socket.create_connection`, for a Unix socket."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -248,14 +249,14 @@ def _connect_tcp(address: str) -> Link:
     return ConnectingLink(lambda: socket.create_connection(target))
 
 
-def _host_and_port(address: str) -> Tuple[str, int]:
+def _host_and_port(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit() or int(port) > 65535:
-        raise UsageError("invalid address %r; use HOST:PORT" % address)
+        raise UsageError(f"invalid address {address!r}; use HOST:PORT")
     return host.strip("[]"), int(port)
 
 
-_OPENERS: Dict[str, Callable[[str], Link]] = {
+_OPENERS: dict[str, Callable[[str], Link]] = {
     "virtio": VirtioLink,
     "unix": _listen_unix,
     "tcp": _listen_tcp,

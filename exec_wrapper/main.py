@@ -4,7 +4,7 @@ import argparse
 import importlib
 import logging
 import sys
-from typing import List, Optional, Sequence
+from collections.abc import Sequence
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.host_link import HostLink
@@ -32,7 +32,7 @@ def run(adapter: ServiceAdapter, link_spec: str, image: str) -> int:
     return HostLink(adapter, open_link(link_spec), image).serve()
 
 
-def main(arguments: Optional[Sequence[str]] = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line. Return the exit code: 1 if the service failed, 2 for a usage error."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
@@ -40,11 +40,11 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
         adapter = load_adapter(options.adapter, options.arguments)
         return run(adapter, options.link, options.image)
     except UsageError as error:
-        sys.stderr.write("exec_wrapper: %s\n" % error)
+        sys.stderr.write(f"exec_wrapper: {error}\n")
         return USAGE_EXIT_CODE
 
 
-def load_adapter(name: str, arguments: List[str]) -> ServiceAdapter:
+def load_adapter(name: str, arguments: list[str]) -> ServiceAdapter:
     """Import the factory `MODULE[:FACTORY]`, call it with `arguments`, and return the adapter.
 
     Raises:
@@ -54,10 +54,10 @@ def load_adapter(name: str, arguments: List[str]) -> ServiceAdapter:
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
-        raise UsageError("cannot import the adapter module %r: %s" % (module_name, error)) from error
+        raise UsageError(f"cannot import the adapter module {module_name!r}: {error}") from error
     factory = getattr(module, factory_name or FACTORY_DEFAULT, None)
     if factory is None:
-        raise UsageError("the module %r has no function %r" % (module_name, factory_name or FACTORY_DEFAULT))
+        raise UsageError(f"the module {module_name!r} has no function {factory_name or FACTORY_DEFAULT!r}")
     adapter: ServiceAdapter = factory(arguments)
     return adapter
 

@@ -8,7 +8,8 @@ snapshot of its own, so later frames need not wait for it.
 import logging
 import threading
 from collections import deque
-from typing import Callable, Deque, Dict, List, Optional, Set, Tuple, cast
+from collections.abc import Callable
+from typing import cast
 
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.lanes import Job, Request, Schedule
@@ -47,22 +48,22 @@ class Reads:
         self._reader = cast(ConcurrentReader, adapter)
         self._emit = emit
         # Not `isinstance`, which from Python 3.12 on misses the attributes of an adapter that delegates to another.
-        self.prefixes: Tuple[bytes, ...] = tuple(getattr(adapter, "read_prefixes", ()))
+        self.prefixes: tuple[bytes, ...] = tuple(getattr(adapter, "read_prefixes", ()))
         self.lanes = self._reader.lanes if self.prefixes else 1
         _check_offer(self.prefixes, self.lanes)
         self.schedule = Schedule(self.lanes)
-        self._ready_lanes: Optional[Callable[[int], int]] = getattr(adapter, "ready_lanes", None)
+        self._ready_lanes: Callable[[int], int] | None = getattr(adapter, "ready_lanes", None)
         self.is_open = False
         self.reply_bytes_max = 0
         """A longer reply is declined, so that `execute` decides what the client gets instead."""
-        self._declined: Dict[int, int] = {}
+        self._declined: dict[int, int] = {}
         """How often a payload was declined, by its hash. A collision only makes a read run alone."""
-        self._logged_errors: Set[type] = set()
+        self._logged_errors: set[type] = set()
         self.detached_max = min(getattr(adapter, "detached_reads_max", 0), DETACHED_READS_MAX)
-        self._connection: Optional[object] = None
+        self._connection: object | None = None
         """Identifies the current connection, if its manager has asked for detached reads."""
         self._connection_lock = threading.Lock()
-        self._declined_detached: Deque[bytes] = deque(maxlen=DETACHED_READS_MAX)
+        self._declined_detached: deque[bytes] = deque(maxlen=DETACHED_READS_MAX)
         """Payloads on their way to `_declined`, which the thread of a detached read must not touch."""
 
     def begin(self) -> None:
@@ -76,7 +77,7 @@ class Reads:
         self.is_open = False
         self._reader.end_reads(up_to)
 
-    def run(self, lane: int, request: Request) -> Optional[bytes]:
+    def run(self, lane: int, request: Request) -> bytes | None:
         """Return the reply, or None to decline. Several threads may call this at once, each with its own lane.
 
         An exception declines the request too. It has changed nothing, and if it raises again in `execute`, the cell
@@ -87,7 +88,7 @@ class Reads:
             return None  # This reply is voted on, so `execute` must give it.
         try:
             reply = self._reader.read(lane, payload, new_tuple(RequestContext, (sequence, timestamp_us, seed, True)))
-        except Exception as error:  # noqa: BLE001 - an adapter may raise anything
+        except Exception as error:
             if type(error) not in self._logged_errors:
                 self._logged_errors.add(type(error))
                 _logger.exception("a read failed and is declined; further errors of this type are not logged")
@@ -123,11 +124,11 @@ class Reads:
         busy_count = self.schedule.busy_count
         return not busy_count or self._ready_lanes is None or self._ready_lanes(busy_count + 1) > busy_count
 
-    def finish(self, job: Job, reply: Optional[bytes]) -> None:
+    def finish(self, job: Job, reply: bytes | None) -> None:
         """Record the result of `run`, and emit the answers that may leave now."""
         self._answer_jobs(self.schedule.finish(job, reply))
 
-    def _answer_jobs(self, jobs: List[Job]) -> None:
+    def _answer_jobs(self, jobs: list[Job]) -> None:
         for done in jobs:
             request = done.request
             if isinstance(request, Execute):
@@ -137,7 +138,7 @@ class Reads:
             if done.reply is None:
                 self._remember(request.payload)
 
-    def take_back(self) -> List[ToWrapper]:
+    def take_back(self) -> list[ToWrapper]:
         """Return the frames that the idle lanes could not answer, in order."""
         entries = self.schedule.take_back()
         for entry in entries:
@@ -177,7 +178,7 @@ class Reads:
         self._answer_jobs(self.schedule.detach(job))
         return True
 
-    def answer_detached(self, job: Job, reply: Optional[bytes], write: Callable[[bytes], None]) -> None:
+    def answer_detached(self, job: Job, reply: bytes | None, write: Callable[[bytes], None]) -> None:
         """Send the result of a detached job. Another thread may be using the session meanwhile."""
         if reply is None:
             self._declined_detached.append(job.request.payload)
@@ -186,10 +187,12 @@ class Reads:
                 write(encode_read_done(cast(Read, job.request).token, reply is not None, reply or b""))
 
 
-def _check_offer(prefixes: Tuple[bytes, ...], lanes: int) -> None:
+def _check_offer(prefixes: tuple[bytes, ...], lanes: int) -> None:
     is_each_valid = all(isinstance(prefix, bytes) and len(prefix) <= TEXT_BYTES_MAX for prefix in prefixes)
     if len(prefixes) > READ_PREFIXES_MAX or not is_each_valid:
-        limits = (READ_PREFIXES_MAX, TEXT_BYTES_MAX)
-        raise AdapterError("read_prefixes must be a sequence of at most %d byte strings of at most %d bytes" % limits)
+        raise AdapterError(
+            f"read_prefixes must be a sequence of at most {READ_PREFIXES_MAX} byte strings "
+            f"of at most {TEXT_BYTES_MAX} bytes"
+        )
     if not 1 <= lanes <= LANES_MAX:
-        raise AdapterError("the adapter has %d lanes; the allowed range is 1 to %d" % (lanes, LANES_MAX))
+        raise AdapterError(f"the adapter has {lanes} lanes; the allowed range is 1 to {LANES_MAX}")

@@ -11,7 +11,7 @@ import socket
 import struct
 import sys
 import time
-from typing import Callable, List
+from collections.abc import Callable
 
 from exec_wrapper.protocol.identity import IDENTITY, READY, RENEWED, SEED_BYTES, UNNAMED
 
@@ -19,7 +19,7 @@ _RNDADDENTROPY = 0x40085203
 _RNDRESEEDCRNG = 0x5207
 _POLL_S = 0.005
 
-_hooks: List[Callable[[], object]] = []
+_hooks: list[Callable[[], object]] = []
 
 
 def after_restore(hook: Callable[[], object]) -> None:

@@ -13,7 +13,8 @@ Source: SPARE Fig. 4.2; docs/serve/adapter.md.
 """
 
 import os
-from typing import Iterator, Literal, NamedTuple, Optional, Protocol, Sequence, runtime_checkable
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exec_wrapper.errors import UsageError
 
@@ -194,11 +195,11 @@ class ConcurrentReader(Protocol):
     def begin_reads(self) -> None:
         """Prepare the lanes for the current state."""
 
-    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """Return the reply that `execute` would give, or None if the request tries to write or cannot complete.
 
         Writes must be prevented, not detected afterwards, because other lanes would see them. After None, the wrapper
-        passes the request to `execute`. Each `lane`, from 0 to `lanes` − 1, has one call at a time, in any thread.
+        passes the request to `execute`. Each `lane`, from 0 to `lanes` - 1, has one call at a time, in any thread.
         An exception is logged and counts as None.
         """
 
@@ -238,5 +239,5 @@ def configured_lanes() -> int:
     """
     text = os.environ.get(LANES_VARIABLE) or "1"
     if not text.isdecimal() or int(text) > LANES_MAX:
-        raise UsageError("%s is %r; set it to a number from 1 to %d" % (LANES_VARIABLE, text, LANES_MAX))
+        raise UsageError(f"{LANES_VARIABLE} is {text!r}; set it to a number from 1 to {LANES_MAX}")
     return max(1, int(text))

@@ -10,7 +10,8 @@ next request is executed.
 import gc
 import logging
 from collections import deque
-from typing import Callable, Deque, Dict, Iterator, List, Optional, cast
+from collections.abc import Callable, Iterator
+from typing import cast
 
 from exec_wrapper.errors import AdapterError, ProtocolError, StateInterrupted
 from exec_wrapper.inbox import Inbox
@@ -89,7 +90,7 @@ class Session:
         adapter: ServiceAdapter,
         image: str,
         wait_for_input: WaitForInput,
-        start_stream: Optional[StartStream],
+        start_stream: StartStream | None,
         use_lanes: bool = False,
     ) -> None:
         """Create a session that is not yet connected.
@@ -113,19 +114,19 @@ class Session:
         """The last sequence number that the feed frames have covered. The next one must have it as `previous`."""
         self._inbox = Inbox()
         self._messages = self._inbox.messages
-        self._held: Deque[ToWrapper] = deque()
-        self._output: List[bytes] = []
+        self._held: deque[ToWrapper] = deque()
+        self._output: list[bytes] = []
         self.reads = Reads(adapter, self._output.append)
         self.has_lanes = use_lanes and self.reads.lanes > 1
         self.awaits_lane = False
         """Whether the last `start_read` found no lane ready. The caller must try again soon."""
-        self._stream: Optional[StateStream] = None
+        self._stream: StateStream | None = None
         self._frame_bytes_max = 0
         self._part_bytes_max = 0
         self._wants_updates = True
         self.wants_notices = False
-        self._scrubber: Optional[Scrubber] = None
-        self._handlers: Dict[type, Callable[..., None]] = {
+        self._scrubber: Scrubber | None = None
+        self._handlers: dict[type, Callable[..., None]] = {
             Execute: self._execute,
             Read: self._read,
             Try: self._try,
@@ -230,8 +231,8 @@ class Session:
         if message.protocol != PROTOCOL_VERSION:
             # Fail only after sending `WrapperHello`, which reports our version: the manager discards earlier frames.
             raise ProtocolError(
-                "protocol version %d is not supported; this wrapper supports only version %d"
-                % (message.protocol, PROTOCOL_VERSION)
+                f"protocol version {message.protocol} is not supported; "
+                f"this wrapper supports only version {PROTOCOL_VERSION}"
             )
 
     def _ping_between_frames(self, message: Ping) -> None:
@@ -240,7 +241,7 @@ class Session:
             gc.freeze()  # A full collection would touch every object, and bring the whole heap back into memory.
             try:
                 self._adapter.keep_warm()
-            except Exception:  # noqa: BLE001 - otherwise the cell would replace its passive replicas again and again
+            except Exception:
                 logging.getLogger("exec_wrapper").exception("keep_warm failed; an activation may be slow")
             self._check_cursor("keep_warm")
         self._ping(message, may_scrub=True)
@@ -286,7 +287,7 @@ class Session:
         if self._stream is None or not self._is_held(message):
             self.reads.answer(message)
 
-    def start_read(self) -> Optional[Job]:
+    def start_read(self) -> Job | None:
         """Return the next request to pass to `reads.run`, if one can start. Handle frames that need no lane."""
         schedule, self.awaits_lane = self.reads.schedule, False
         while self._messages:
@@ -308,7 +309,7 @@ class Session:
                 break
         return None
 
-    def finish_read(self, job: Job, reply: Optional[bytes]) -> None:
+    def finish_read(self, job: Job, reply: bytes | None) -> None:
         """Record what `reads.run` returned. When the last lane finishes, unanswered frames go back to the input."""
         self.reads.finish(job, reply)
         self._maybe_take_back()
@@ -362,9 +363,9 @@ class Session:
             # Any client can request an oversized reply, and every correct replica produces the same one. Failing here
             # would let a client stop all of them, so send an error reply. Fail only if the update itself does not fit.
             if len(REPLY_TOO_LARGE) + len(update) > bytes_max:
-                sizes = (sequence, len(reply), len(update), self._frame_bytes_max)
                 raise AdapterError(
-                    "request %d: a reply of %d bytes and an update of %d bytes exceed the frame limit of %d" % sizes
+                    f"request {sequence}: a reply of {len(reply)} bytes and an update of {len(update)} bytes "
+                    f"exceed the frame limit of {self._frame_bytes_max}"
                 )
             reply = REPLY_TOO_LARGE
         self._output.append(encode_executed(sequence, reply, update))
@@ -382,7 +383,7 @@ class Session:
         self._advance([SequencedUpdate(*update) for update in message.updates], message.up_to)
         self.emit(encode_frame(Applied(message.up_to)))
 
-    def _advance(self, updates: List[SequencedUpdate], up_to: int) -> None:
+    def _advance(self, updates: list[SequencedUpdate], up_to: int) -> None:
         self._adapter.apply_updates(updates, up_to)
         self._covered = up_to
         self._check_cursor("apply_updates")
@@ -390,10 +391,10 @@ class Session:
     def _check_cursor(self, method: str) -> None:
         cursor = self._adapter.cursor()
         if cursor != self._covered + 1:
-            raise AdapterError("after %s the cursor is %d instead of %d" % (method, cursor, self._covered + 1))
+            raise AdapterError(f"after {method} the cursor is {cursor} instead of {self._covered + 1}")
 
     def _gap(self, kind: str, previous: int, sequence: int) -> ProtocolError:
-        return ProtocolError("%s from %d to %d does not follow %d" % (kind, previous, sequence, self._covered))
+        return ProtocolError(f"{kind} from {previous} to {sequence} does not follow {self._covered}")
 
     def _omit_updates(self, message: OmitUpdates) -> None:
         # Deferred like a feed frame, because the requests deferred before it must still return their updates.
@@ -418,9 +419,9 @@ class Session:
 
     def _selective_for(self, kind: str, sequence: int) -> Selective:
         if self._selective is None:
-            raise ProtocolError("received %s, which needs a service on the record store with is_labelled=True" % kind)
+            raise ProtocolError(f"received {kind}, which needs a service on the record store with is_labelled=True")
         if sequence <= self._covered:
-            raise ProtocolError("%s(%d) is out of range: the cursor is %d" % (kind, sequence, self._covered + 1))
+            raise ProtocolError(f"{kind}({sequence}) is out of range: the cursor is {self._covered + 1}")
         return self._selective
 
     def _drop_overlay(self) -> None:
@@ -445,7 +446,7 @@ class Session:
 
     def _rewindable(self, kind: str, cursor: int) -> Rewindable:
         if not 1 <= cursor <= self._covered + 1:
-            raise ProtocolError("%s(%d) is out of range: the cursor is %d" % (kind, cursor, self._covered + 1))
+            raise ProtocolError(f"{kind}({cursor}) is out of range: the cursor is {self._covered + 1}")
         if not isinstance(self._adapter, Rewindable):
             raise AdapterError('this adapter cannot rewind; set [service] determinism = "strict"')
         return self._adapter
@@ -453,7 +454,7 @@ class Session:
     # ── sending a snapshot ──
 
     def _take_state(self, message: TakeState) -> None:
-        self._require_no_stream("TakeState(%d)" % message.point)
+        self._require_no_stream(f"TakeState({message.point})")
         if message.previous != self._covered or message.point <= message.previous:
             raise self._gap("TakeState", message.previous, message.point)
         if message.point - 1 > self._covered:
@@ -464,7 +465,7 @@ class Session:
 
     def _require_no_stream(self, frame: str) -> None:
         if self._stream is not None and self._stream.is_open:
-            raise ProtocolError("received %s while still sending the snapshot at %d" % (frame, self._stream.point))
+            raise ProtocolError(f"received {frame} while still sending the snapshot at {self._stream.point}")
 
     def _next_part(self, message: NextPart) -> None:
         # The manager may have sent this credit before it received the last part; then it is ignored.
@@ -491,7 +492,7 @@ class Session:
         if not self._is_blocked:
             return False
         if len(self._held) >= HELD_FRAMES_MAX:
-            raise ProtocolError("received more than %d feed frames while sending a snapshot" % HELD_FRAMES_MAX)
+            raise ProtocolError(f"received more than {HELD_FRAMES_MAX} feed frames while sending a snapshot")
         self._held.append(message)
         return True
 
@@ -503,9 +504,9 @@ class Session:
     # ── loading a snapshot ──
 
     def _set_state(self, message: SetState) -> None:
-        self._require_no_stream("SetState(%d)" % message.point)
+        self._require_no_stream(f"SetState({message.point})")
         if message.point < 1:
-            raise ProtocolError("SetState(%d): the position must be at least 1" % message.point)
+            raise ProtocolError(f"SetState({message.point}): the position must be at least 1")
         parts = self._received_parts()
         try:
             self._adapter.set_state(message.point, message.state_format, parts)
@@ -527,9 +528,7 @@ class Session:
                 self._ping(message)
                 continue
             if not isinstance(message, SetPart) or message.index != expected_index:
-                raise ProtocolError(
-                    "expected part %d of the snapshot, but received %s" % (expected_index, describe(message))
-                )
+                raise ProtocolError(f"expected part {expected_index} of the snapshot, but received {describe(message)}")
             yield message.data
             if message.is_last:
                 return
@@ -543,11 +542,11 @@ class Session:
         return self._messages.popleft()
 
     def _unexpected_part(self, message: SetPart) -> None:
-        raise ProtocolError("received %s without SetState" % describe(message))
+        raise ProtocolError(f"received {describe(message)} without SetState")
 
 
 def describe(message: ToWrapper) -> str:
     """Return a message's type and, for a `SetPart`, its index. The payload is omitted."""
     if isinstance(message, SetPart):
-        return "SetPart(%d)" % message.index
+        return f"SetPart({message.index})"
     return type(message).__name__

@@ -1,6 +1,6 @@
 """Splits a snapshot into parts of a fixed size."""
 
-from typing import Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 
 def cut_into_parts(pieces: Iterable[bytes], part_bytes_max: int) -> Iterator[bytes]:

@@ -1,8 +1,9 @@
 """Streams the parts of a snapshot under credit-based flow control, either inline or in a separate thread."""
 
 import threading
+from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Callable, Iterator, List, Protocol, Tuple
+from typing import Protocol
 
 from exec_wrapper.errors import AdapterError, LinkClosed
 from exec_wrapper.protocol.framing import encode_frame
@@ -20,9 +21,9 @@ class PartReader:
         self._parts = parts
         self._part_bytes_max = part_bytes_max
         self._index = 0
-        self._ahead: List[bytes] = []
+        self._ahead: list[bytes] = []
 
-    def read(self) -> Tuple[bytes, bool]:
+    def read(self) -> tuple[bytes, bool]:
         """Return the next frame and whether it is the last.
 
         Raises:
@@ -34,7 +35,7 @@ class PartReader:
         self._ahead.extend(islice(self._parts, 1))
         data = self._ahead.pop(0)
         if len(data) > self._part_bytes_max:
-            raise AdapterError("a state part has %d bytes; the limit is %d" % (len(data), self._part_bytes_max))
+            raise AdapterError(f"a state part has {len(data)} bytes; the limit is {self._part_bytes_max}")
         is_last = not self._ahead
         frame = encode_frame(StatePart(self.point, self._index, is_last, bytes(data)))
         self._index += 1

@@ -88,6 +88,6 @@ def is_signed_by(public: str, content: bytes, signature: bytes) -> bool:
     """Return whether `signature` is a valid signature of `content` by the key `public` (64 hexadecimal digits)."""
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public)).verify(signature, SIGNED_FOR + content)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True

@@ -218,7 +218,7 @@ def _decode(name: str, content: bytes, key: str) -> Statement | Rejected | None:
         statement = load_json(encoded, Statement)
         label, hexadecimal = rest.decode()[: len(SIGNATURE_LABEL)], rest.decode()[len(SIGNATURE_LABEL) :]
         signature = bytes.fromhex(hexadecimal)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return Rejected(name, "it is not a signed statement")
     if statement.format != STATEMENT_FORMAT or label != SIGNATURE_LABEL or statement.serial < 1:
         return Rejected(name, "its format is not supported by this release")

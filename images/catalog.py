@@ -80,7 +80,7 @@ class Catalog:
         for directory in self._image_directories():
             try:
                 images.append((directory.stat().st_mtime_ns, open_image(directory)))
-            except (ImageCorrupt, FileNotFoundError):  # Damaged, or just removed by another process.
+            except ImageCorrupt, FileNotFoundError:  # Damaged, or just removed by another process.
                 continue
         images.sort(key=lambda item: (item[1].name, -item[0], item[1].digest))
         return tuple(image for _, image in images)
@@ -156,7 +156,7 @@ class Catalog:
         """
         _verify_files(image, (ROOTFS_FILE,))
 
-    def remove(self, image: "Image | Program") -> None:
+    def remove(self, image: Image | Program) -> None:
         """Delete an image. Domains that are running from it keep its disk open, but cannot be restarted."""
         removed = self.directory / f".removed-{image.directory.name}"
         image.directory.rename(removed)

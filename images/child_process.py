@@ -86,8 +86,8 @@ def _with_mount(command: Sequence[str], mount: Sequence[str]) -> list[str]:
 
 
 def _follow(
-    process: "subprocess.Popen[bytes]", progress: ProgressLog, log_file: IO[str], secrets: Sequence[str]
-) -> "deque[str]":
+    process: subprocess.Popen[bytes], progress: ProgressLog, log_file: IO[str], secrets: Sequence[str]
+) -> deque[str]:
     lines: deque[str] = deque(maxlen=OUTPUT_LINES_KEPT)
     assert process.stdout is not None
     os.set_blocking(process.stdout.fileno(), False)
@@ -132,7 +132,7 @@ def _readable(line: str) -> str:
     return "".join(filter(str.isprintable, line.strip().removeprefix("I: ")[:DETAIL_CHARACTERS_MAX].expandtabs(1)))
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[bytes]) -> None:
     """Kill the program's process group if it is still running, and release the process."""
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
@@ -141,7 +141,7 @@ def _end(process: "subprocess.Popen[bytes]") -> None:
         process.stdout.close()
 
 
-def _failure(command: Sequence[str], code: int, lines: "deque[str]", log: Path) -> BuildFailed | DiskFull:
+def _failure(command: Sequence[str], code: int, lines: deque[str], log: Path) -> BuildFailed | DiskFull:
     name = Path(command[0]).name
     if any(_NO_SPACE in line for line in lines):
         return DiskFull(f"{name} ran out of disk space.", f"Free some space on the file system of {log.parent}.")

@@ -88,7 +88,7 @@ def load_toml(text: str) -> dict[str, Any]:
     return tomllib.loads(text)
 
 
-def load_json(content: bytes, kind: type[Document]) -> Document:
+def load_json[Document](content: bytes, kind: type[Document]) -> Document:
     """Return a JSON document as a `kind`.
 
     Raises:

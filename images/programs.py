@@ -89,7 +89,7 @@ def _is_built(directory: Path) -> bool:
     """Return whether this is a built image, even a damaged one. A program may have a `manifest.json` of its own."""
     try:
         read_manifest(directory)
-    except (ImageCorrupt, FileNotFoundError):
+    except ImageCorrupt, FileNotFoundError:
         return (directory / KERNEL_FILE).exists()
     return True
 

@@ -15,7 +15,7 @@ BOOT_TIMEOUT_S = 900.0
 Seen = TypeVar("Seen")
 
 
-def until(look: Callable[[], Seen], what: str = "the condition", timeout_s: float = TIMEOUT_S) -> Seen:
+def until[Seen](look: Callable[[], Seen], what: str = "the condition", timeout_s: float = TIMEOUT_S) -> Seen:
     """Return the first true value of `look`; fail with `what` if there is none in time."""
     pauses = _pauses(time.monotonic() + timeout_s)
     while not (seen := look()):
@@ -25,7 +25,7 @@ def until(look: Callable[[], Seen], what: str = "the condition", timeout_s: floa
     return seen
 
 
-async def eventually(look: Callable[[], Seen], what: str = "the condition", timeout_s: float = TIMEOUT_S) -> Seen:
+async def eventually[Seen](look: Callable[[], Seen], what: str = "the condition", timeout_s: float = TIMEOUT_S) -> Seen:
     """Like `until`, but let the event loop run."""
     pauses = _pauses(time.monotonic() + timeout_s)
     while not (seen := look()):

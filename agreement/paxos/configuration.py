@@ -38,7 +38,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """Servers that have left and not rejoined, each with its latest incarnation."""
 
     @classmethod
-    def first(cls, members: Iterable[Identity]) -> "Configuration":
+    def first(cls, members: Iterable[Identity]) -> Configuration:
         """Return the configuration of a newly bootstrapped cell: `f + 1` servers, and either `f` witnesses or none.
 
         Raises:
@@ -125,7 +125,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
             return None
         return f"incarnation {incarnation} of {member} is not newer than {latest}"
 
-    def after(self, change: Change) -> "Configuration":
+    def after(self, change: Change) -> Configuration:
         """Return the configuration that results from `change`.
 
         Invariant: `objection(change)` is None. The leader checked that before it proposed the change, and the members

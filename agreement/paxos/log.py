@@ -36,7 +36,7 @@ class LogState(NamedTuple):
         return BaseRecord(self.configuration, self.next_slot, self.sequence, tuple(sorted(self.origins.items())))
 
     @classmethod
-    def of_record(cls, record: BaseRecord) -> "LogState":
+    def of_record(cls, record: BaseRecord) -> LogState:
         """Build the state from the result of `record`."""
         return cls(record.configuration, record.next_slot, record.sequence, dict(record.origins))
 

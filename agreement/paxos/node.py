@@ -81,7 +81,7 @@ class Node:
         rng: random.Random,
         now_ms: int,
         admit: Callable[[bytes], bytes] | None = None,
-    ) -> "Node":
+    ) -> Node:
         """Create a server of a new cell. Its first write is the identity record.
 
         The caller must know that the cell is new. Empty storage does not prove that; see `without_state`.
@@ -99,7 +99,7 @@ class Node:
         now_ms: int,
         admit: Callable[[bytes], bytes] | None = None,
         vouched: Iterable[int] = (),
-    ) -> "Node":
+    ) -> Node:
         """Create a server that restarts with its complete persistent state.
 
         It redelivers every entry above its base (the last `compact`) that it knows to be decided. In a cell without
@@ -122,7 +122,7 @@ class Node:
         rng: random.Random,
         now_ms: int,
         admit: Callable[[bytes], bytes] | None = None,
-    ) -> "Node":
+    ) -> Node:
         """Create a server that has no persistent state. It is a learner until a `ServerJoined` adds its incarnation.
 
         The incarnation must be one that this server has never used, such as the wall clock in microseconds. The first

@@ -44,7 +44,7 @@ class QuorumRule:
     members: frozenset[MemberId]
     needed: int
 
-    def without(self, excused: Iterable[MemberId]) -> "QuorumRule":
+    def without(self, excused: Iterable[MemberId]) -> QuorumRule:
         """Return the rule that needs all members but `excused`: fenced servers, or lost servers and all witnesses."""
         remaining = self.members - frozenset(excused)
         assert remaining, "a rule needs at least one member"

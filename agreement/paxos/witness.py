@@ -102,7 +102,7 @@ class Witness:
     @classmethod
     def bootstrap(
         cls, identity: Identity, settings: AgreementSettings, members: Iterable[Identity], now_ms: int
-    ) -> "Witness":
+    ) -> Witness:
         """Create a witness of a new cell."""
         return cls(identity, settings, members, (), now_ms, start=Start.BOOTSTRAP)
 
@@ -114,7 +114,7 @@ class Witness:
         members: Iterable[Identity],
         storage_content: Iterable[tuple[bytes, bytes]],
         now_ms: int,
-    ) -> "Witness":
+    ) -> Witness:
         """Create a witness that restarts with its complete persistent state.
 
         Raises:
@@ -125,7 +125,7 @@ class Witness:
     @classmethod
     def without_state(
         cls, identity: Identity, settings: AgreementSettings, members: Iterable[Identity], now_ms: int
-    ) -> "Witness":
+    ) -> Witness:
         """Create a witness without persistent state. It does not vote until a `WitnessReplaced` adds its
         incarnation.
         """

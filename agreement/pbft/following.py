@@ -101,7 +101,7 @@ class Following:
         data, self._pieces = self._pieces, bytearray()
         try:
             updates = _decode(data)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return MALFORMED
         positions = [follow.after, *(update.sequence for update in updates), follow.through + 1]
         is_ascending = all(earlier < later for earlier, later in pairwise(positions))

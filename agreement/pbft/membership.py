@@ -125,7 +125,7 @@ class Pairing(Value, frozen=True):
     awaits: Digest | None = None
     """The id of the standby cell for which clients must hold their replies. A detachment removes it."""
 
-    def objection_to(self, successor: "Pairing") -> str:
+    def objection_to(self, successor: Pairing) -> str:
         """Return why `successor` cannot follow this pairing, or an empty string."""
         roles, old, new = list(Role), self.source, successor.source
         if roles.index(successor.role) - roles.index(self.role) not in (0, 1):
@@ -211,7 +211,7 @@ class Membership(Value, frozen=True, dict=True):
         """The TPM of every server that has an enrolled one, by id."""
         return dict(self.origin.enrolments) if isinstance(self.origin, AttestedOrigin) else {}
 
-    def with_enrolments(self, enrolments: Mapping[int, Enrolment]) -> "Membership":
+    def with_enrolments(self, enrolments: Mapping[int, Enrolment]) -> Membership:
         """Return an attested membership of the same epoch, with these TPMs. Those of other servers are left out."""
         listed = tuple((server, enrolments[server]) for server in self.weights if server in enrolments)
         return replace(self, origin=AttestedOrigin(self._origin_digest, listed))
@@ -221,7 +221,7 @@ class Membership(Value, frozen=True, dict=True):
         """The cell's role, its primary and its standby."""
         return self.origin.pairing if isinstance(self.origin, PairedOrigin) else Pairing()
 
-    def with_pairing(self, pairing: Pairing) -> "Membership":
+    def with_pairing(self, pairing: Pairing) -> Membership:
         """Return this membership with another pairing, in the same epoch. It is not attested."""
         digest = self._origin_digest
         return replace(self, origin=digest if pairing == Pairing() else PairedOrigin(digest, pairing))
@@ -339,7 +339,7 @@ class Membership(Value, frozen=True, dict=True):
             return f"a TPM needs two PCRs in ascending order, up to {PCR_MAX}"
         return ""
 
-    def successor(self, *, pairing: Pairing | None = None, **changes: object) -> "Membership":
+    def successor(self, *, pairing: Pairing | None = None, **changes: object) -> Membership:
         """Return the membership of the next epoch, with these fields changed and the replaced keys retired."""
         changed = replace(replace(self, **changes), origin=self.cell_id).with_pairing(pairing or self.pairing)
         if self.is_attested:
@@ -349,17 +349,17 @@ class Membership(Value, frozen=True, dict=True):
         retired = tuple(sorted({*self.retired, *replaced}))
         return replace(changed, epoch=self.epoch + 1, retired=retired if len(retired) <= RETIRED_KEYS_MAX else replaced)
 
-    def replaced_in(self, successor: "Membership") -> tuple[bytes, ...]:
+    def replaced_in(self, successor: Membership) -> tuple[bytes, ...]:
         """Return the keys that a successor replaces, which is the shortest list of retired keys that it may have."""
         # A key cannot change its owner: if it later returned to the first one, its requests could be replayed.
         return tuple(sorted({key for _, key in self.client_keys.items() - successor.client_keys.items()}))
 
-    def retired_in(self, successor: "Membership") -> tuple[bytes, ...]:
+    def retired_in(self, successor: Membership) -> tuple[bytes, ...]:
         """Return the keys that a successor lists as retired, unless it has the shortest list."""
         keys = {"servers": successor.servers, "clients": successor.clients, "operator": successor.operator}
         return self.successor(pairing=successor.pairing, **keys).retired
 
-    def objection_to(self, successor: "Membership") -> str:
+    def objection_to(self, successor: Membership) -> str:
         """Return why `successor` cannot follow this membership, or an empty string."""
         if successor.epoch != self.epoch + 1:
             return f"the next epoch is {self.epoch + 1}, not {successor.epoch}"

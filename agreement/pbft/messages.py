@@ -312,7 +312,7 @@ class Handover(Value, frozen=True, tag=107):
     state: AgreementState
 
     @property
-    def unsigned(self) -> "Handover":
+    def unsigned(self) -> Handover:
         """The form that release 0.2.0 reads."""
         return Handover(self.certificate, self.state)
 

@@ -422,7 +422,7 @@ def passed_report(file: Path, schedule: Schedule, commit: str) -> dict[str, Any]
     """Return the report in `file` if it is complete, is for this schedule and commit, and lists no problem."""
     try:
         document = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
     wanted = {"commit": commit, "commit_after": commit, "schedule_digest": schedule_digest(schedule), "problems": []}
     has_passed = commit != UNKNOWN and all(document.get(key) == value for key, value in wanted.items())

@@ -18,7 +18,7 @@ def directory_option(default: str) -> Callable[[Command], Command]:
     return _path_option("--directory", default, "Directory for the report and the cell's state.")
 
 
-def images_option(command: Command) -> Command:
+def images_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the option `--images` to a command."""
     return _path_option("--images", "images", "Image directory.")(command)
 

@@ -39,7 +39,7 @@ class Load:
         self._result: dict[str, Any] | None = None
 
     @contextmanager
-    def running(self) -> Iterator["Load"]:
+    def running(self) -> Iterator[Load]:
         """Run the users during the block. If they outlived it, they would count the cell's shutdown as failures."""
         threading.Thread(target=self._run, name="emulated-users", daemon=True).start()
         try:

@@ -150,7 +150,7 @@ class Stage:
     systems: tuple[SystemKey, ...]
     points: tuple[Point, ...]
 
-    def without(self, done: Collection[str]) -> "Stage":
+    def without(self, done: Collection[str]) -> Stage:
         """Return the stage with only the points that remain after `done`, and the systems that they need.
 
         An incomplete comparison remains in full. When a run resumes, the machine's speed may differ and the databases

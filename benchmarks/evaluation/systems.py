@@ -40,7 +40,7 @@ class Bytes(NamedTuple):
     private: dict[str, int] | None
     """Traffic between members, by sender."""
 
-    def since(self, before: "Bytes") -> "Bytes":
+    def since(self, before: Bytes) -> Bytes:
         """Return the traffic since the counters `before` were read."""
         return Bytes(_difference(self.public, before.public), _difference(self.private, before.private))
 
@@ -330,8 +330,8 @@ def _namespace_of(directory: Path) -> str:
     return f"spare-alone-{directory_mark(directory)}"
 
 
-def _start(service: Service, directory: Path, namespace: str) -> "subprocess.Popen[str]":
-    def start() -> "subprocess.Popen[str]":
+def _start(service: Service, directory: Path, namespace: str) -> subprocess.Popen[str]:
+    def start() -> subprocess.Popen[str]:
         with (directory / LOG).open("ab") as log:
             return subprocess.Popen(
                 service.alone_command(),
@@ -345,7 +345,7 @@ def _start(service: Service, directory: Path, namespace: str) -> "subprocess.Pop
     return namespaces.call_in(namespace, start) if namespace else start()
 
 
-def _end(process: "subprocess.Popen[str]") -> None:
+def _end(process: subprocess.Popen[str]) -> None:
     process.terminate()
     try:
         process.wait(END_TIMEOUT_S)

@@ -43,7 +43,7 @@ class _Line:
 class Pending:
     """A request in flight."""
 
-    def __init__(self, future: "Future[Answer]") -> None:
+    def __init__(self, future: Future[Answer]) -> None:
         self._future = future
 
     def result(self, timeout_s: float = TIMEOUT_S) -> Answer:
@@ -89,7 +89,7 @@ class CellClients:
         for payload in payloads:
             self.ask(server, payload)
 
-    def begin(self, server: int, payload: bytes) -> "Pending":
+    def begin(self, server: int, payload: bytes) -> Pending:
         """Send one request without waiting for its reply."""
         line = self._lines[server]
         line.number += 1

@@ -327,7 +327,7 @@ def build_image(recipe: str, images: Path, report: Report) -> str:
     return image_id
 
 
-def build_site(site: "Site", images: Path, report: Report) -> "Image":
+def build_site(site: Site, images: Path, report: Report) -> Image:
     """Like `build_image`, for a described service. Return the image."""
     from images.catalog import Catalog
     from replica_manager.cli.image import ProgressLine

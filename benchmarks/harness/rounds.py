@@ -25,14 +25,16 @@ LoadT = TypeVar("LoadT")
 SampleT = TypeVar("SampleT")
 
 
-def alternating(systems: Collection[str], loads: Iterable[LoadT], rounds: int) -> Iterator[tuple[int, LoadT, str]]:
+def alternating[LoadT](
+    systems: Collection[str], loads: Iterable[LoadT], rounds: int
+) -> Iterator[tuple[int, LoadT, str]]:
     """Yield the turns of a warm-up and of each round. Every other round reverses the order of the systems."""
     for number, load in product(range(WARM_UP, rounds), loads):
         for system in sorted(systems, reverse=bool(number % 2)):
             yield number, load, system
 
 
-def measure_rounds(
+def measure_rounds[LoadT, SampleT](
     turns: Iterable[tuple[int, LoadT, str]],
     measure: Callable[[int, LoadT, str], SampleT],
     sample_type: type[SampleT],

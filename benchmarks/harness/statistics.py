@@ -39,7 +39,7 @@ def percentile(values: Sequence[float], quantile: float) -> float:
     return ascending[rank - 1]
 
 
-def grouped(items: Iterable[ItemT], key: Callable[[ItemT], KeyT]) -> dict[KeyT, list[ItemT]]:
+def grouped[ItemT, KeyT](items: Iterable[ItemT], key: Callable[[ItemT], KeyT]) -> dict[KeyT, list[ItemT]]:
     """Return the items by key. Keys and items keep the order in which they appear."""
     groups: dict[KeyT, list[ItemT]] = {}
     for item in items:
@@ -113,13 +113,15 @@ def balanced_orders(count: int) -> Sequence[Sequence[int]]:
     return orders + [order[::-1] for order in orders] if count % 2 else orders
 
 
-def in_turn(systems: Sequence[ItemT], number: int) -> list[ItemT]:
+def in_turn[ItemT](systems: Sequence[ItemT], number: int) -> list[ItemT]:
     """Return the systems in the order of comparison `number`, from `balanced_orders`."""
     orders = balanced_orders(len(systems))
     return [systems[place] for place in orders[number % len(orders)]]
 
 
-def interleaved(systems: Sequence[ItemT], loads: Sequence[LoadT], rounds: int) -> Iterator[tuple[int, LoadT, ItemT]]:
+def interleaved[ItemT, LoadT](
+    systems: Sequence[ItemT], loads: Sequence[LoadT], rounds: int
+) -> Iterator[tuple[int, LoadT, ItemT]]:
     """Yield `(round, load, system)` for all combinations. The order of the systems is balanced across the loads."""
     for number in range(rounds if systems else 0):
         for index, load in enumerate(loads):

@@ -27,11 +27,11 @@ class Use(NamedTuple):
     write_bytes: int = 0
     """Bytes written to a disk, including dirty pages that are still in the page cache."""
 
-    def __add__(self, other: object) -> "Use":
+    def __add__(self, other: object) -> Use:
         assert isinstance(other, Use)
         return Use(self.cpu_s + other.cpu_s, self.write_bytes + other.write_bytes)
 
-    def __sub__(self, other: "Use") -> "Use":
+    def __sub__(self, other: Use) -> Use:
         return Use(self.cpu_s - other.cpu_s, self.write_bytes - other.write_bytes)
 
 
@@ -228,7 +228,7 @@ class EnergyMeter:
 def _microjoules(zone: Path, name: str) -> int | None:
     try:
         return int((zone / name).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -17,7 +17,7 @@ the search reach its limit.
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Generic, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from benchmarks.harness.statistics import grouped
 from benchmarks.linearizability.model import Model, Operation, Refusal, State
@@ -127,7 +127,7 @@ def check_key(key: bytes, operations: Sequence[Operation], model: Model[State], 
     return search.contradiction(key)
 
 
-class _Position(NamedTuple, Generic[State]):
+class _Position[State](NamedTuple):
     """A node of the search: the operations that have been ordered so far, and the state after them."""
 
     first: int
@@ -142,7 +142,7 @@ class _Position(NamedTuple, Generic[State]):
 _Step = tuple[_Position[State], Operation]
 
 
-class _Search(Generic[State]):
+class _Search[State]:
     """An iterative depth-first search that visits each position once."""
 
     def __init__(self, operations: Sequence[Operation], model: Model[State]) -> None:

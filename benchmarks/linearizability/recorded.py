@@ -122,7 +122,7 @@ class HistoryWriter:
         """Close the file."""
         self._file.close()
 
-    def __enter__(self) -> "HistoryWriter":
+    def __enter__(self) -> HistoryWriter:
         return self
 
     def __exit__(self, *_: object) -> None:

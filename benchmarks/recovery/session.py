@@ -208,7 +208,7 @@ class _Used(NamedTuple):
     peer_bytes: dict[str, int]
     cpu_s: dict[str, float]
 
-    def since(self, before: "_Used") -> dict[str, Any]:
+    def since(self, before: _Used) -> dict[str, Any]:
         return {
             "peer_bytes": {name: self.peer_bytes[name] - count for name, count in before.peer_bytes.items()},
             "manager_cpu_s": {name: round(self.cpu_s[name] - spent_s, 2) for name, spent_s in before.cpu_s.items()},

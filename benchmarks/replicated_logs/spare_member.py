@@ -42,7 +42,7 @@ CHECKPOINT_KEY = b"b/checkpoint"
 class SpareMember:
     """A server or a witness, as a `LogMember`."""
 
-    def __init__(self, options: argparse.Namespace, ended: "asyncio.Future[str]") -> None:
+    def __init__(self, options: argparse.Namespace, ended: asyncio.Future[str]) -> None:
         """Open the log. The member communicates only after its transport is opened."""
         members = [member_of(word.partition("=")[0]) for word in options.members]
         addresses = {member_of(word.partition("=")[0]): _address(word) for word in options.members}

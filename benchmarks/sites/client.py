@@ -52,7 +52,7 @@ class Page:
         """The body as text."""
         return self.body.decode("utf-8", "replace")
 
-    def expect(self, *texts: str) -> "Page":
+    def expect(self, *texts: str) -> Page:
         """Return this page if its body contains all `texts`, and raise `FlowFailed` otherwise."""
         for text in texts:
             if text.encode() not in self.body:

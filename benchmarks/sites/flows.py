@@ -37,7 +37,7 @@ class Article:
     picture: Upload
 
     @classmethod
-    def of(cls, seed: str, upload_bytes: int = UPLOAD_BYTES) -> "Article":
+    def of(cls, seed: str, upload_bytes: int = UPLOAD_BYTES) -> Article:
         """Return the article of `seed`, with a picture of `upload_bytes` bytes, or about 3 kB if that is more."""
         source = random.Random(seed)
         title, first, keyword = ("".join(source.choices(string.ascii_lowercase, k=12)) for _ in range(3))

@@ -185,7 +185,7 @@ class Answer:
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: "Endpoint"
+    server: Endpoint
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 

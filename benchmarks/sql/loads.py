@@ -123,7 +123,7 @@ def add_columns(endpoint: Endpoint) -> dict[str, float]:
 
 
 @contextmanager
-def _session(endpoint: Endpoint, script: str) -> "Iterator[subprocess.Popen[str]]":
+def _session(endpoint: Endpoint, script: str) -> Iterator[subprocess.Popen[str]]:
     """Yield a psql that has printed the first row of `script`."""
     pipe = subprocess.PIPE
     with subprocess.Popen(PSQL, env=endpoint.environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as psql:

@@ -3,9 +3,9 @@
 import argparse
 import logging
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Optional, Sequence
 
 from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.container.preparation import prepare_tree
@@ -19,7 +19,7 @@ from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, rea
 from exec_wrapper.stores.files.selection import with_single_files
 
 
-def main(arguments: Optional[Sequence[str]] = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line. Return the exit code: 1 if the service failed, 2 for a usage error."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
@@ -27,7 +27,7 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
         return options.action(read_description(options.description), options) or 0
     except (WrapperError, OSError) as error:
         # The image builder shows a line with this prefix as the cause of a failed step.
-        sys.stderr.write("E: %s\n" % error)
+        sys.stderr.write(f"E: {error}\n")
         return USAGE_EXIT_CODE if isinstance(error, UsageError) else 1
 
 

@@ -1,7 +1,7 @@
 """Chooses and starts the adapter for a described service."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, List, Union
+from typing import TYPE_CHECKING, Union
 
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
@@ -19,6 +19,6 @@ def start_adapter(description: Description) -> Union[GenericAdapter, "SqlAdapter
     return SqlAdapter(description)
 
 
-def create_adapter(arguments: List[str]) -> Union[GenericAdapter, "SqlAdapter"]:
+def create_adapter(arguments: list[str]) -> Union[GenericAdapter, "SqlAdapter"]:
     """The factory for `python3 -m exec_wrapper`; the optional argument is the path of the compiled description."""
     return start_adapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))

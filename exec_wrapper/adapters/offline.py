@@ -9,9 +9,10 @@ import logging
 import shutil
 import sys
 import time
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, Mapping, Sequence, Tuple, cast
+from typing import cast
 
 from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
 from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
@@ -94,7 +95,7 @@ def _refuse_linked_files(description: Description) -> None:
     """Refuse a state file that is a link. A store would replicate only the link, and miss every write to the file."""
     for path in (Path(spec.options["path"]) for spec in description.stores if spec.options.get("is_file")):
         if path.is_symlink():
-            raise UsageError("the state file %s is a link; name its target, %s, in `state`" % (path, path.resolve()))
+            raise UsageError(f"the state file {path} is a link; name its target, {path.resolve()}, in `state`")
 
 
 def set_state(description: Description, file: Path, point: int) -> None:
@@ -153,7 +154,7 @@ def rescue(description: Description, found: Path, directory: Path) -> None:
                 store.open()
             for field in state_fields(state.stores):
                 digest.update(pack_fields([field]))
-        except Exception:  # noqa: BLE001 - the dump is complete, and must not be lost to a defect of a store
+        except Exception:
             _logger.exception("cannot compute the digest of the state")
         else:
             sys.stdout.write(digest.hexdigest() + "\n")
@@ -195,8 +196,7 @@ def load(description: Description, directory: Path) -> None:
         names = sorted(path.name for path in directory.iterdir())
         if not names or not set(names) <= set(state.stores):
             raise UsageError(
-                "%s contains %s, but its entries must be named after the stores %s"
-                % (directory, names, sorted(state.stores))
+                f"{directory} contains {names}, but its entries must be named after the stores {sorted(state.stores)}"
             )
         _abandon_parked(state)
         for name in names:
@@ -209,12 +209,12 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
     """Run a management command without capture, so that it may change the schema. Save the state if it succeeds."""
     command = next((command for command in description.commands if command.name == name), None)
     if command is None:
-        raise UsageError("the service has no command %r" % name)
+        raise UsageError(f"the service has no command {name!r}")
     with _without_capture(description) as (service, _):
         service.start_application()
         status = service.spawn(command, arguments, stdin=None, stdout=None).wait()
         if status != 0:
-            raise StartFailed("command %r failed with status %d; the state is unchanged" % (name, status))
+            raise StartFailed(f"command {name!r} failed with status {status}; the state is unchanged")
 
 
 def migrate(description: Description) -> None:
@@ -228,7 +228,7 @@ def migrate(description: Description) -> None:
 
 
 @contextmanager
-def _without_capture(description: Description) -> Iterator[Tuple[Service, ServiceState]]:
+def _without_capture(description: Description) -> Iterator[tuple[Service, ServiceState]]:
     """If the block succeeds, stop the application, and make the content of the stores the state."""
     with _discarding_mail(description), _opened(description) as (service, state):
         _abandon_parked(state)
@@ -276,7 +276,7 @@ def _discarding_mail(description: Description) -> "closing[Terminator]":
 
 
 @contextmanager
-def _opened(description: Description) -> Iterator[Tuple[Service, ServiceState]]:
+def _opened(description: Description) -> Iterator[tuple[Service, ServiceState]]:
     with closing(Service(description)) as service, closing(make_state(description)) as state:
         service.start_databases()
         state.open()

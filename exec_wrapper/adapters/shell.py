@@ -2,11 +2,11 @@
 
 import os
 import signal
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Optional, Sequence
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.tree import Tree
@@ -34,7 +34,7 @@ def run_shell(description: Description, command: Sequence[str], user: str, is_in
     """Run `command`, or else a shell, and return its exit code as a shell would. The service may be running."""
     spec = Command("shell", list(command or _SHELLS[:1]), user or "root")
     with ExitStack() as stack:
-        container: Optional[RunningContainer] = None
+        container: RunningContainer | None = None
         if description.container and not is_in_guest:
             os.makedirs(description.run_directory, exist_ok=True)
             is_running = os.path.ismount(Tree(description.container.root).resolve("/proc"))
@@ -59,4 +59,4 @@ def _find_shell(tree: Tree) -> str:
     for path in _SHELLS:
         if os.path.isfile(tree.resolve(path)):
             return path
-    raise StartFailed("the container image has no shell; name a command, or add --guest and look in %s" % tree.root)
+    raise StartFailed(f"the container image has no shell; name a command, or add --guest and look in {tree.root}")

@@ -1,8 +1,9 @@
 """Creates the stores that a description lists."""
 
+from collections.abc import Mapping
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any, List, Mapping
+from typing import Any
 
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.protocol.description import Description, live_directories
@@ -21,7 +22,7 @@ def make_state(description: Description, is_resumable: bool = False) -> ServiceS
     return ServiceState(Path(description.state_directory), make_stores(description), nullcontext, live_directories=live)
 
 
-def make_stores(description: Description) -> List[Store]:
+def make_stores(description: Description) -> list[Store]:
     """Return the described stores and the adapter's own, none of them open."""
     directory = Path(description.state_directory)
     stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
@@ -54,4 +55,4 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
         from exec_wrapper.adapters.sql import postgresql_store
 
         return postgresql_store.make_store(name, options)
-    raise StoreError("store %r has the unknown kind %r; use one of %s" % (name, kind, ", ".join(STORE_KINDS)))
+    raise StoreError("store {!r} has the unknown kind {!r}; use one of {}".format(name, kind, ", ".join(STORE_KINDS)))

@@ -2,8 +2,8 @@
 
 import logging
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Callable, Iterator
 
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.wire import STRAY_CHANGE, Notice
@@ -68,6 +68,6 @@ class Strays:
         """
         self.remember_writer()
         self.expect()
-        text = "%s changed %s" % (self._writer, places)
+        text = f"{self._writer} changed {places}"
         _logger.warning("undoing a stray change: %s", text)
         self._notify(Notice(STRAY_CHANGE, text))

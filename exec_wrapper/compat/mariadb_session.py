@@ -1,6 +1,7 @@
 """The interface that release 0.2.0 offers for reading and writing a MariaDB database. The store does not use it."""
 
-from typing import Dict, Generator, Iterable, List, NamedTuple, Set
+from collections.abc import Generator, Iterable
+from typing import NamedTuple
 
 from exec_wrapper.stores.mariadb.catalog import Catalog
 from exec_wrapper.stores.mariadb.connection import Connection, Row, quote
@@ -13,15 +14,15 @@ class Schema(NamedTuple):
     """See `mariadb.catalog.Schema`. A table is its `CREATE` statement."""
 
     collation: bytes
-    tables: Dict[bytes, bytes]
-    objects: List[bytes]
+    tables: dict[bytes, bytes]
+    objects: list[bytes]
 
 
 class Cascades(NamedTuple):
     """See `mariadb.catalog.ForeignKeys`."""
 
-    on_delete: Set[bytes]
-    on_update: Dict[bytes, Set[int]]
+    on_delete: set[bytes]
+    on_update: dict[bytes, set[int]]
 
 
 class Session(Connection):
@@ -32,7 +33,7 @@ class Session(Connection):
         self._catalog = Catalog(self)
         self._content = Content(self, self._catalog)
 
-    def counters(self) -> Dict[bytes, bytes]:
+    def counters(self) -> dict[bytes, bytes]:
         """Return the next AUTO_INCREMENT value of each table that has one."""
         return self._catalog.status().counters
 
@@ -50,7 +51,7 @@ class Session(Connection):
         """Yield the records that create `tables` and the routines, views and triggers of `schema`."""
         return self._content.records(self._catalog.schema()._replace(objects=schema.objects), tables)
 
-    def write(self, kind: bytes, fields: List[bytes]) -> None:
+    def write(self, kind: bytes, fields: list[bytes]) -> None:
         """Apply one record of a snapshot."""
         self._content.write(kind, fields)
 

@@ -3,9 +3,9 @@
 import io
 import re
 import subprocess
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Generator, Iterable, Iterator, List
 
 from exec_wrapper.stores.dumps.errors import Notes
 from exec_wrapper.stores.dumps.scanner import Kind
@@ -31,7 +31,7 @@ def require_complete(lines: Iterable[bytes], first: bytes, last: bytes) -> Itera
             is_open = bool(opening.match(line)) or (is_open and not line.startswith(last))
         yield line
     if is_open:
-        raise StoreError("the dump is truncated: its closing line %r is missing; create the dump again" % text(last))
+        raise StoreError(f"the dump is truncated: its closing line {text(last)!r} is missing; create the dump again")
 
 
 def portable_mariadb_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
@@ -47,7 +47,7 @@ def portable_postgresql_dump(lines: Iterable[bytes], omitted: bytes = b"") -> It
     return _as_lines(piece.text for piece in pieces if piece.kind is Kind.DATA or piece.text != omitted)
 
 
-def feed(command: List[str], lines: Iterable[bytes]) -> None:
+def feed(command: list[str], lines: Iterable[bytes]) -> None:
     """Run a client program with the lines as its input."""
     with _running(command, subprocess.PIPE, subprocess.DEVNULL) as process:
         assert process.stdin is not None

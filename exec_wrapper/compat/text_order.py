@@ -2,7 +2,6 @@
 
 import re
 from functools import lru_cache
-from typing import FrozenSet, List, Optional, Tuple
 
 from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.statements import NESTING, name_of, shape, split
@@ -22,14 +21,14 @@ _CACHED_BYTES_MAX = 16 * 1024
 _split = lru_cache(1)(split)
 
 
-def sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
+def sort_columns(text: bytes, index: int, description: bytes, ordered_views: frozenset[bytes]) -> list[int] | None:
     """Return the columns that fix the order of a statement's rows, or None if the server's order must stay."""
     analyze = _sort_columns if len(text) <= _CACHED_BYTES_MAX else _sort_columns.__wrapped__
     return analyze(text, index, description, ordered_views)
 
 
 @lru_cache(256)
-def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
+def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: frozenset[bytes]) -> list[int] | None:
     tokens = next((statement.tokens for statement in _split(text)[index : index + 1]), [b""])
     if tokens[0] == b"declare" and b"for" in tokens[:-1]:
         tokens = tokens[tokens.index(b"for") + 1 :]
@@ -49,7 +48,7 @@ def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: Fr
     return None if -1 in found else found
 
 
-def _without_scalar_queries(tokens: List[bytes]) -> List[bytes]:
+def _without_scalar_queries(tokens: list[bytes]) -> list[bytes]:
     """Remove what is in parentheses, unless it may be a source of rows or a window."""
     kept, depth = [b""], 0
     for token in tokens:
@@ -62,9 +61,9 @@ def _without_scalar_queries(tokens: List[bytes]) -> List[bytes]:
     return kept[1:]
 
 
-def _items(tokens: List[bytes], first: bytes, ends: Tuple[bytes, ...]) -> List[List[bytes]]:
+def _items(tokens: list[bytes], first: bytes, ends: tuple[bytes, ...]) -> list[list[bytes]]:
     """Return the comma-separated items that follow the word `first` outside all parentheses."""
-    items: List[List[bytes]] = []
+    items: list[list[bytes]] = []
     depth, previous = 0, b""
     for token in tokens:
         is_keyword = not depth and previous not in (b".", b"as")
@@ -78,7 +77,7 @@ def _items(tokens: List[bytes], first: bytes, ends: Tuple[bytes, ...]) -> List[L
     return items
 
 
-def _column_of(item: List[bytes], selected: List[List[bytes]], names: List[bytes]) -> int:
+def _column_of(item: list[bytes], selected: list[list[bytes]], names: list[bytes]) -> int:
     """Return the column that an item of ORDER BY names, or -1."""
     while len(item) > 1 and item[-1] in _DIRECTION and (item[-2] != b"." and item[-2][-1:] not in b"+-*/|%<>="):
         item = item[:-1]

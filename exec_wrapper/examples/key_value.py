@@ -6,8 +6,8 @@ docs/serve/adapter.md explains the interface. `key_value_commands` defines the c
 import argparse
 import bisect
 import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Callable, Dict, Iterator, List, Optional, Sequence
 
 from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value_commands import (
@@ -34,7 +34,7 @@ NO_UPDATE = b""
 STATE_FORMAT = 1
 READ_PREFIXES = (commands.GET, commands.SCAN, commands.ECHO)
 
-_Handler = Callable[[List[bytes], RequestContext], Outcome]
+_Handler = Callable[[list[bytes], RequestContext], Outcome]
 
 
 class _WritePrevented(BaseException):
@@ -49,7 +49,7 @@ class KeyValueAdapter:
     state_format = STATE_FORMAT
     _is_reading = False
 
-    def __init__(self, directory: Optional[Path] = None, snapshot: Snapshot = "concurrent") -> None:
+    def __init__(self, directory: Path | None = None, snapshot: Snapshot = "concurrent") -> None:
         """Load the state from `directory`.
 
         Args:
@@ -58,11 +58,11 @@ class KeyValueAdapter:
         """
         self.snapshot: Snapshot = snapshot
         self.lanes = configured_lanes()
-        self._values: Dict[bytes, bytes] = {}
-        self._sorted_keys: Optional[List[bytes]] = None
+        self._values: dict[bytes, bytes] = {}
+        self._sorted_keys: list[bytes] | None = None
         self._cursor = 1
         self._logged_cursor = 1
-        self._handlers: Dict[bytes, _Handler] = {
+        self._handlers: dict[bytes, _Handler] = {
             commands.GET: self._get,
             commands.SET: self._set,
             commands.DELETE: self._delete,
@@ -90,7 +90,7 @@ class KeyValueAdapter:
         handler = self._handlers.get(request[:1])
         try:
             if handler is None:
-                raise ValueError("unknown operation %r" % request[:1])
+                raise ValueError(f"unknown operation {request[:1]!r}")
             outcome = handler(decode_fields(request, 1), context)
         except ValueError as error:
             outcome = Outcome(BAD_REQUEST + encode_field(str(error).encode()), NO_UPDATE)
@@ -112,14 +112,14 @@ class KeyValueAdapter:
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         """Return all entries in key order, split into parts of `part_bytes_max` bytes."""
         if state_format != STATE_FORMAT:
-            raise ValueError("state format %d cannot be written" % state_format)
+            raise ValueError(f"state format {state_format} cannot be written")
         values = dict(self._values) if self.snapshot == "concurrent" else self._values
         return cut_into_parts(_entries(values), part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """Replace all entries. Nothing changes until the last part has arrived."""
         if state_format != STATE_FORMAT:
-            raise ValueError("state format %d cannot be read" % state_format)
+            raise ValueError(f"state format {state_format} cannot be read")
         self._replace(parts)
         self._cursor = point
         if self._files is not None:
@@ -166,7 +166,7 @@ class KeyValueAdapter:
         """Prevent writes until `end_reads`."""
         self._is_reading = True
 
-    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """Call `execute`, which a subclass may have overridden, and decline the request if it tries to write."""
         try:
             reply, update = self.execute(request, context)
@@ -181,27 +181,27 @@ class KeyValueAdapter:
 
     # ── commands ──
 
-    def _get(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _get(self, fields: list[bytes], context: RequestContext) -> Outcome:
         (key,) = _expect(fields, 1)
         value = self._values.get(key)
         return Outcome(NOT_FOUND if value is None else OK + encode_field(value), NO_UPDATE)
 
-    def _set(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _set(self, fields: list[bytes], context: RequestContext) -> Outcome:
         key, value = _expect(fields, 2)
         return _put(key, value, OK)
 
-    def _delete(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _delete(self, fields: list[bytes], context: RequestContext) -> Outcome:
         (key,) = _expect(fields, 1)
         if key not in self._values:
             return Outcome(NOT_FOUND, NO_UPDATE)
         return Outcome(OK, REMOVE + encode_field(key))
 
-    def _append(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _append(self, fields: list[bytes], context: RequestContext) -> Outcome:
         key, addition = _expect(fields, 2)
         value = self._values.get(key, b"") + addition
         return _put(key, value, OK + encode_field(len(value).to_bytes(8, "big")))
 
-    def _compare_and_set(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _compare_and_set(self, fields: list[bytes], context: RequestContext) -> Outcome:
         key, value, *condition = _expect(fields, 2, 3)
         expected = condition[0] if condition else None
         present = self._values.get(key)
@@ -209,12 +209,12 @@ class KeyValueAdapter:
             return Outcome(MISMATCH + (b"" if present is None else encode_field(present)), NO_UPDATE)
         return _put(key, value, OK)
 
-    def _scan(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _scan(self, fields: list[bytes], context: RequestContext) -> Outcome:
         start, count_field = _expect(fields, 2)
         count = min(decode_count(count_field), commands.SCAN_ENTRIES_MAX)
         keys = self._keys()
         first = bisect.bisect_left(keys, start)
-        entries: List[bytes] = []
+        entries: list[bytes] = []
         bytes_left = commands.SCAN_BYTES_MAX
         for key in keys[first : first + count]:
             entry = encode_field(key) + encode_field(self._values[key])
@@ -224,11 +224,11 @@ class KeyValueAdapter:
             entries.append(entry)
         return Outcome(OK + b"".join(entries), NO_UPDATE)
 
-    def _echo(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _echo(self, fields: list[bytes], context: RequestContext) -> Outcome:
         (data,) = _expect(fields, 1)
         return Outcome(OK + encode_field(data), NO_UPDATE)
 
-    def _stamp(self, fields: List[bytes], context: RequestContext) -> Outcome:
+    def _stamp(self, fields: list[bytes], context: RequestContext) -> Outcome:
         # Take time and randomness only from the context, so that every replica stores the same value.
         (key,) = _expect(fields, 1)
         value = context.timestamp_us.to_bytes(8, "big") + context.seed[:8]
@@ -251,9 +251,9 @@ class KeyValueAdapter:
             if self._sorted_keys is not None:
                 del self._sorted_keys[bisect.bisect_left(self._sorted_keys, fields[0])]
         else:
-            raise ValueError("not a valid key-value update: %r" % update[:16])
+            raise ValueError(f"not a valid key-value update: {update[:16]!r}")
 
-    def _keys(self) -> List[bytes]:
+    def _keys(self) -> list[bytes]:
         # The sorted index is built on the first scan, so workloads without scans do not pay for it.
         if self._sorted_keys is None:
             self._sorted_keys = sorted(self._values)
@@ -285,9 +285,9 @@ class KeyValueAdapter:
         self._logged_cursor = self._cursor
 
 
-def _expect(fields: List[bytes], *counts: int) -> List[bytes]:
+def _expect(fields: list[bytes], *counts: int) -> list[bytes]:
     if len(fields) not in counts:
-        raise ValueError("%d fields" % len(fields))
+        raise ValueError(f"{len(fields)} fields")
     return fields
 
 
@@ -297,7 +297,7 @@ def _put(key: bytes, value: bytes, reply: bytes) -> Outcome:
     return Outcome(reply, PUT + encode_field(key) + encode_field(value))
 
 
-def _entries(values: Dict[bytes, bytes]) -> Iterator[bytes]:
+def _entries(values: dict[bytes, bytes]) -> Iterator[bytes]:
     for key in sorted(values):
         yield encode_field(key) + encode_field(values[key])
 

@@ -8,7 +8,8 @@ them.
 """
 
 import struct
-from typing import Iterable, Iterator, List, NamedTuple, Optional
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 GET = b"G"
 SET = b"S"
@@ -40,7 +41,7 @@ class Reply(NamedTuple):
 
     status: bytes
     """`OK`, `NOT_FOUND`, `MISMATCH`, `BAD_REQUEST` or `TOO_LARGE`."""
-    fields: List[bytes]
+    fields: list[bytes]
 
 
 def encode_get(key: bytes) -> bytes:
@@ -63,7 +64,7 @@ def encode_append(key: bytes, value: bytes) -> bytes:
     return APPEND + encode_field(key) + encode_field(value)
 
 
-def encode_compare_and_set(key: bytes, value: bytes, expected: Optional[bytes]) -> bytes:
+def encode_compare_and_set(key: bytes, value: bytes, expected: bytes | None) -> bytes:
     """Encode a write that succeeds only if the current value is `expected` (`None`: only if the key is missing).
 
     The reply is `OK`, or `MISMATCH` with the current value if there is one.
@@ -121,13 +122,13 @@ def read_fields(parts: Iterable[bytes]) -> Iterator[bytes]:
     yield from decode_fields(bytes(rest), 0)
 
 
-def decode_fields(data: bytes, position: int) -> List[bytes]:
+def decode_fields(data: bytes, position: int) -> list[bytes]:
     """Return the fields of `data` from `position` to its end.
 
     Raises:
         ValueError: the last field is truncated.
     """
-    fields: List[bytes] = []
+    fields: list[bytes] = []
     end = len(data)
     while position < end:
         begin = position + _FIELD_LENGTH_BYTES
@@ -147,6 +148,6 @@ def decode_count(data: bytes) -> int:
         ValueError: the field has a different length.
     """
     if len(data) != _LENGTH.size:
-        raise ValueError("a count has %d bytes, not %d" % (_LENGTH.size, len(data)))
+        raise ValueError(f"a count has {_LENGTH.size} bytes, not {len(data)}")
     count: int = _LENGTH.unpack(data)[0]
     return count

@@ -7,9 +7,9 @@ A log record is `length: u32 | checksum: u32 | cursor: u64 | field…`, with one
 import os
 import struct
 import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Iterable, Iterator, List, Sequence, Tuple, Union
 
 from exec_wrapper.examples.key_value_commands import decode_fields, encode_field
 from exec_wrapper.scrub.disk import DiskReader
@@ -43,7 +43,7 @@ class KeyValueFiles:
         _sync_directory(directory)  # Otherwise a crash could lose a newly created log with all its records.
         self._log_bytes = self._snapshot_bytes = self._snapshot_count = 0
 
-    def read_snapshot(self) -> Tuple[int, bytes]:
+    def read_snapshot(self) -> tuple[int, bytes]:
         """Return the snapshot's cursor and content, or `(1, b"")` if there is no snapshot.
 
         Raises:
@@ -52,7 +52,7 @@ class KeyValueFiles:
         cursor, parts = self.stream_snapshot()
         return cursor, b"".join(parts)
 
-    def stream_snapshot(self) -> Tuple[int, Iterator[bytes]]:
+    def stream_snapshot(self) -> tuple[int, Iterator[bytes]]:
         """Like `read_snapshot`, but return the content in parts. The checksum is verified first."""
         if not self._snapshot_path.exists():
             return 1, iter(())
@@ -64,7 +64,7 @@ class KeyValueFiles:
         head = b"".join(self._snapshot_parts(0, begin + _CURSOR.size))
         is_whole = head.startswith(_SNAPSHOT_MAGIC) and end >= begin + _CURSOR.size
         if not is_whole or _CHECKSUM.pack(checksum) != b"".join(self._snapshot_parts(end, self._snapshot_bytes)):
-            raise DamagedFile("the snapshot %s is damaged" % self._snapshot_path)
+            raise DamagedFile(f"the snapshot {self._snapshot_path} is damaged")
         return _CURSOR.unpack_from(head, begin)[0], self._snapshot_parts(len(head), end)
 
     def _snapshot_parts(self, begin: int, end: int) -> Iterator[bytes]:
@@ -73,7 +73,7 @@ class KeyValueFiles:
             for position in range(begin, end, _PART_BYTES):
                 yield file.read(min(_PART_BYTES, end - position))
 
-    def replay(self) -> Iterator[Tuple[int, List[bytes]]]:
+    def replay(self) -> Iterator[tuple[int, list[bytes]]]:
         """Yield the cursor and the updates of every complete record, then truncate the log after the last one."""
         size = self._log.seek(0, os.SEEK_END)
         position = self._log.seek(0)
@@ -107,7 +107,7 @@ class KeyValueFiles:
         """Whether a snapshot is due."""
         return self._log_bytes > max(LOG_BYTES_MAX, self._snapshot_bytes // SNAPSHOT_TO_LOG)
 
-    def write_snapshot(self, cursor: int, content: Union[bytes, Iterable[bytes]]) -> None:
+    def write_snapshot(self, cursor: int, content: bytes | Iterable[bytes]) -> None:
         """Durably replace the snapshot with `content`, which may come in pieces, then empty the log.
 
         A crash between the two steps is harmless: loading skips the log records that the snapshot includes.

@@ -5,8 +5,8 @@ starts with a header line and sorts the entries by value length, longest first. 
 `key_value`.
 """
 
+from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import Iterator, Sequence
 
 from exec_wrapper.examples import key_value
 from exec_wrapper.examples.key_value import KeyValueAdapter
@@ -44,7 +44,7 @@ class KeyValueNextAdapter(KeyValueAdapter):
             if len(start) >= len(HEAD):
                 break
         if not start.startswith(HEAD):
-            raise ValueError("a state in format 2 must start with %r, not %r" % (HEAD, start[: len(HEAD)]))
+            raise ValueError(f"a state in format 2 must start with {HEAD!r}, not {start[: len(HEAD)]!r}")
         # The rest differs from format 1 only in its order, which does not matter for loading.
         super().set_state(point, FORMER_FORMAT, chain([start[len(HEAD) :]], parts))
 

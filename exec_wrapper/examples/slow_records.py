@@ -9,7 +9,6 @@ import re
 import time
 from functools import partial
 from pathlib import Path
-from typing import List
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.buckets import BUCKET_COUNT, encode_label
@@ -64,7 +63,7 @@ def handle(write_ms: float, request: bytes, context: RequestContext, rows: Rows)
         return NOT_A_NUMBER
 
 
-def create_adapter(arguments: List[str]) -> RecordAdapter:
+def create_adapter(arguments: list[str]) -> RecordAdapter:
     """Open the service. Raises `UsageError` for an argument that it cannot work with."""
     parser = argparse.ArgumentParser(prog="exec_wrapper.examples.slow_records")
     parser.add_argument("--directory", type=Path, required=True, help="directory of the record store")
@@ -72,7 +71,7 @@ def create_adapter(arguments: List[str]) -> RecordAdapter:
     parser.add_argument("--quota-bytes", type=int, default=QUOTA_BYTES_DEFAULT, help="capacity of a new store")
     options = parser.parse_args(arguments)
     if not 0 <= options.write_ms <= WRITE_MS_MAX:
-        raise UsageError("--write-ms is %g; give a number from 0 to %d" % (options.write_ms, WRITE_MS_MAX))
+        raise UsageError(f"--write-ms is {options.write_ms:g}; give a number from 0 to {WRITE_MS_MAX}")
     return RecordAdapter(
         partial(handle, options.write_ms),
         options.directory,
@@ -115,5 +114,5 @@ def _encode(kind: bytes, key: bytes, argument: bytes, buckets: int) -> bytes:
 
 def _bucket(key: bytes) -> int:
     if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise ValueError("a key must have 1 to %d bytes, not %d" % (KEY_BYTES_MAX, len(key)))
+        raise ValueError(f"a key must have 1 to {KEY_BYTES_MAX} bytes, not {len(key)}")
     return key[0] % BUCKET_COUNT

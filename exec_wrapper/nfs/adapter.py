@@ -3,9 +3,10 @@
 import argparse
 import os
 import re
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Iterator, List, cast
+from typing import cast
 
 from exec_wrapper.adapters.outside.signatures import signature_check
 from exec_wrapper.errors import UsageError
@@ -27,7 +28,7 @@ ENTRIES_MAX = 4096
 """A search examines this many entries per request, since clients wait. Replies depend on it, so it must not change."""
 
 
-def create_adapter(arguments: List[str]) -> RecordAdapter:
+def create_adapter(arguments: list[str]) -> RecordAdapter:
     """Open the file service. Raises `UsageError` for an argument that it cannot work with."""
     parser = argparse.ArgumentParser(prog="exec_wrapper.nfs", description="Serve files with NFS version 3.")
     parser.add_argument("--directory", type=Path, required=True, help="directory of the record store")

@@ -1,7 +1,6 @@
 """File attributes on the wire. Source: RFC 1813, section 2.6."""
 
 import struct
-from typing import Optional
 
 from exec_wrapper.nfs.errors import require
 from exec_wrapper.nfs.layout import BLOCK_BYTES, Inode
@@ -34,14 +33,14 @@ def attributes(inode: Inode) -> bytes:
     return _ATTRIBUTES.pack(*ownership, inode.size, used, *place, *times)
 
 
-def before(inode: Optional[Inode]) -> bytes:
+def before(inode: Inode | None) -> bytes:
     """Encode `pre_op_attr`. A client keeps its cache only if this matches what it has seen last."""
     if inode is None:
         return FALSE
     return TRUE + uint64(inode.size) + encode_time(inode.mtime_ns) + encode_time(inode.ctime_ns)
 
 
-def after(inode: Optional[Inode]) -> bytes:
+def after(inode: Inode | None) -> bytes:
     """Encode `post_op_attr`."""
     return FALSE if inode is None else TRUE + attributes(inode)
 
@@ -63,6 +62,6 @@ def read_changes(reader: Reader, now_ns: int) -> Changes:
     return Changes(mode, uid, gid, size, times[0], times[1], has_client_time)
 
 
-def _read_id(reader: Reader) -> Optional[int]:
+def _read_id(reader: Reader) -> int | None:
     value = reader.uint32() if reader.boolean() else NO_ID
     return None if value == NO_ID else value

@@ -1,6 +1,6 @@
 """The operations of a file system on rows. Checks are in Linux's order, which decides between two possible errors."""
 
-from typing import Dict, Iterator, Optional, Tuple
+from collections.abc import Iterator
 
 from exec_wrapper.nfs import contents, layout, permissions
 from exec_wrapper.nfs.errors import NfsError, require
@@ -26,7 +26,7 @@ class FileSystem:
         self.user = user
         self.now_ns = min(context.timestamp_us * 1000, layout.TIME_NS_MAX)
         self._seed = context.seed
-        self._inodes: Dict[int, Inode] = {}
+        self._inodes: dict[int, Inode] = {}
 
     def resolve(self, handle: bytes) -> Inode:
         decoded = decode_handle(handle)
@@ -49,7 +49,7 @@ class FileSystem:
         self.rows.put(layout.inode_key(inode.number), layout.encode_inode(inode))
         return inode
 
-    def find(self, directory: Inode, name: bytes) -> Optional[Inode]:
+    def find(self, directory: Inode, name: bytes) -> Inode | None:
         require(directory.type == FileType.DIRECTORY, Status.NOTDIR)
         require(can(self.user, EXECUTE, directory), Status.ACCES)
         require(len(name) <= NAME_BYTES_MAX, Status.NAMETOOLONG)
@@ -65,7 +65,7 @@ class FileSystem:
             raise NfsError(Status.NOENT)
         return inode
 
-    def entries(self, directory: Inode, after: int) -> Iterator[Tuple[int, int, bytes]]:
+    def entries(self, directory: Inode, after: int) -> Iterator[tuple[int, int, bytes]]:
         """Yield the cookie, the inode number and the name of each entry behind the cookie `after`."""
         require(directory.type == FileType.DIRECTORY, Status.NOTDIR)
         require(can(self.user, READ, directory), Status.ACCES)
@@ -171,7 +171,7 @@ class FileSystem:
         self._add_entry(target.number, new_name, inode, cookie, is_exempt=is_deletion)
         self.save(inode._replace(parent=target.number) if inode.type == FileType.DIRECTORY else inode)
 
-    def _check_rename(self, source: Inode, inode: Inode, target: Inode, replaced: Optional[Inode]) -> None:
+    def _check_rename(self, source: Inode, inode: Inode, target: Inode, replaced: Inode | None) -> None:
         is_directory, is_move = inode.type == FileType.DIRECTORY, source.number != target.number
         if is_move:
             require(not self._is_within(target, inode), Status.INVAL)
@@ -206,7 +206,7 @@ class FileSystem:
         return layout.inode_number(bucket, serial)
 
     def _add_entry(
-        self, parent: int, name: bytes, inode: Inode, cookie: Optional[int] = None, is_exempt: bool = False
+        self, parent: int, name: bytes, inode: Inode, cookie: int | None = None, is_exempt: bool = False
     ) -> None:
         directory = self.inode(parent)
         link_count = directory.link_count + (inode.type == FileType.DIRECTORY)

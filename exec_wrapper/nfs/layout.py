@@ -4,7 +4,7 @@ A key begins with its bucket and a letter for its kind. Numbers are big-endian, 
 """
 
 import struct
-from typing import NamedTuple, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
 from exec_wrapper.protocol.nfs.constants import FileType
@@ -77,11 +77,11 @@ def block_key(number: int, index: int) -> bytes:
     return _prefix(BLOCK, number) + encode_number(index)
 
 
-def cookie_range(directory: int, first_cookie: int = 0) -> Tuple[bytes, bytes]:
+def cookie_range(directory: int, first_cookie: int = 0) -> tuple[bytes, bytes]:
     return cookie_key(directory, first_cookie), _prefix(COOKIE, directory) + b"\xff"
 
 
-def block_range(number: int, first_index: int = 0) -> Tuple[bytes, bytes]:
+def block_range(number: int, first_index: int = 0) -> tuple[bytes, bytes]:
     return block_key(number, first_index), _prefix(BLOCK, number) + b"\xff"
 
 
@@ -95,7 +95,7 @@ def serial_key(bucket: int) -> bytes:
     return bytes((bucket,)) + SERIAL
 
 
-def split_key(key: bytes) -> Tuple[bytes, int, bytes]:
+def split_key(key: bytes) -> tuple[bytes, int, bytes]:
     """Return the kind, the inode number and the rest of a key. The number is 0 if the row belongs to no inode."""
     if is_uncounted(key):
         key = key[:1] + key[1 + len(UNCOUNTED_MARK) :]
@@ -125,7 +125,7 @@ def encode_name_row(number: int, cookie: int) -> bytes:
     return encode_number(number) + encode_number(cookie)
 
 
-def decode_name_row(value: bytes) -> Tuple[int, int]:
+def decode_name_row(value: bytes) -> tuple[int, int]:
     """Return the inode number and the cookie."""
     return decode_number(value[:8]), decode_number(value[8:])
 
@@ -134,7 +134,7 @@ def encode_cookie_row(number: int, name: bytes) -> bytes:
     return encode_number(number) + name
 
 
-def decode_cookie_row(value: bytes) -> Tuple[int, bytes]:
+def decode_cookie_row(value: bytes) -> tuple[int, bytes]:
     """Return the inode number and the name."""
     return decode_number(value[:8]), value[8:]
 

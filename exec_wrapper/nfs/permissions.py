@@ -5,7 +5,7 @@ Source: path_resolution(7), inode(7), chmod(2), chown(2) and utimensat(2).
 
 from functools import lru_cache
 from stat import S_ISGID, S_ISUID, S_ISVTX, S_IXGRP
-from typing import NamedTuple, Optional
+from typing import NamedTuple
 
 from exec_wrapper.nfs.errors import require
 from exec_wrapper.nfs.layout import Inode
@@ -21,17 +21,17 @@ NO_ID = 0xFFFFFFFF  # The -1 of chown(2), which is no user and no group.
 class Changes(NamedTuple):
     """The attributes that a client wants to set. None leaves an attribute as it is."""
 
-    mode: Optional[int] = None
-    uid: Optional[int] = None
-    gid: Optional[int] = None
-    size: Optional[int] = None
-    atime_ns: Optional[int] = None
-    mtime_ns: Optional[int] = None
+    mode: int | None = None
+    uid: int | None = None
+    gid: int | None = None
+    size: int | None = None
+    atime_ns: int | None = None
+    mtime_ns: int | None = None
     has_client_time: bool = False  # Whether the client chose a time, instead of asking for the current one.
 
 
 @lru_cache(maxsize=256)
-def effective_user(claimed: Optional[Credentials], squashes_root: bool) -> Credentials:
+def effective_user(claimed: Credentials | None, squashes_root: bool) -> Credentials:
     if claimed is None:
         return Credentials(NOBODY, NOBODY)
     squashed = (NO_ID, ROOT) if squashes_root else (NO_ID,)
@@ -130,5 +130,5 @@ def _mode_without_set_id(user: Credentials, inode: Inode) -> int:
     return inode.mode & ~S_ISUID
 
 
-def _given(value: Optional[int], default: int) -> int:
+def _given(value: int | None, default: int) -> int:
     return default if value is None else value

@@ -1,8 +1,8 @@
 """The arguments and results of the procedures of NFS 3. Source: RFC 1813, section 3.3."""
 
 import struct
+from collections.abc import Callable
 from itertools import zip_longest
-from typing import Callable, Dict, List, Optional, Tuple
 
 from exec_wrapper.nfs import permissions
 from exec_wrapper.nfs.attributes import after, attributes, before, encode_time, handle_of, read_changes
@@ -43,7 +43,7 @@ class _Call:
     def __init__(self, arguments: Reader, files: FileSystem) -> None:
         self._arguments = arguments
         self._files = files
-        self.resolved: List[Inode] = []  # The files of the call's handles, before any change.
+        self.resolved: list[Inode] = []  # The files of the call's handles, before any change.
 
     def getattr(self) -> bytes:
         return attributes(self._inode())
@@ -156,7 +156,7 @@ class _Call:
         head = after(directory) + VERIFIER
         room = min(self._arguments.uint32(), TRANSFER_BYTES_MAX) - len(head) - 2 * len(FALSE)
         can_search = permissions.can(self._files.user, permissions.EXECUTE, directory)
-        entries: List[bytes] = []
+        entries: list[bytes] = []
         for cookie, number, name in self._files.entries(directory, start):
             entry = TRUE + uint64(number) + opaque(name) + uint64(cookie)
             room_for_names -= len(entry) - len(TRUE)
@@ -177,10 +177,10 @@ class _Call:
         self.resolved.append(self._files.resolve(self._arguments.opaque(constants.HANDLE_BYTES_MAX)))
         return self.resolved[-1]
 
-    def _entry(self) -> Tuple[Inode, bytes]:
+    def _entry(self) -> tuple[Inode, bytes]:
         return self._inode(), self._arguments.opaque()
 
-    def _extent(self) -> Tuple[Inode, int, int]:
+    def _extent(self) -> tuple[Inode, int, int]:
         return self._inode(), self._arguments.uint64(), self._arguments.uint32()
 
     def _changes(self) -> permissions.Changes:
@@ -193,12 +193,12 @@ class _Call:
         return TRUE + handle_of(inode) + after(inode) + self._change_of(self.resolved[0])
 
 
-def _unchanged(inode: Optional[Inode]) -> bytes:
+def _unchanged(inode: Inode | None) -> bytes:
     return before(inode) + after(inode)
 
 
 # Each procedure's method, and what its failure says about the file of each handle among its arguments.
-_PROCEDURES: Dict[int, Tuple[Callable[[_Call], bytes], List[Callable[[Optional[Inode]], bytes]]]] = {
+_PROCEDURES: dict[int, tuple[Callable[[_Call], bytes], list[Callable[[Inode | None], bytes]]]] = {
     Procedure.GETATTR: (_Call.getattr, []),
     Procedure.SETATTR: (_Call.setattr, [_unchanged]),
     Procedure.LOOKUP: (_Call.lookup, [after]),

@@ -9,7 +9,7 @@ signed a call. The *floor* is the highest stamp of a dropped reply; a call with 
 
 import hashlib
 import struct
-from typing import Callable
+from collections.abc import Callable
 
 from exec_wrapper.nfs import layout
 from exec_wrapper.nfs.errors import TooOld

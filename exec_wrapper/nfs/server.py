@@ -1,7 +1,7 @@
 """The RPC server: it passes a call to its program, and answers those of MOUNT 3 (RFC 1813, appendix I)."""
 
+from collections.abc import Callable
 from functools import partial
-from typing import Callable, List, Optional
 
 from exec_wrapper.nfs import procedures, recent_replies
 from exec_wrapper.nfs.attributes import handle_of
@@ -28,7 +28,7 @@ class Server:
     """One exported file system. All its state is in the rows."""
 
     def __init__(
-        self, decode: Callable[[bytes], Optional[Call]], export: bytes, squashes_root: bool, revision: int = 1
+        self, decode: Callable[[bytes], Call | None], export: bytes, squashes_root: bool, revision: int = 1
     ) -> None:
         self._decode = decode
         self._export = export
@@ -100,5 +100,5 @@ def _run_nfs(sent: Call, call: RpcCall, files: FileSystem) -> bytes:
     return recent_replies.run_once(files.rows, key, sent, files.now_ns // 1000, run)
 
 
-def _names(path: bytes) -> List[bytes]:
+def _names(path: bytes) -> list[bytes]:
     return [name for name in path.split(b"/") if name]

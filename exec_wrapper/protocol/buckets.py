@@ -4,7 +4,6 @@ Source: docs/internals/formats/records.md.
 """
 
 import struct
-from typing import Optional, Tuple
 
 BUCKET_COUNT = 64
 ALL_BUCKETS = (1 << BUCKET_COUNT) - 1
@@ -23,7 +22,7 @@ def encode_label(home: int, buckets: int) -> bytes:
     return _LABEL.pack(home, buckets)
 
 
-def decode_label(payload: bytes) -> Optional[Tuple[int, int]]:
+def decode_label(payload: bytes) -> tuple[int, int] | None:
     """Return the home bucket and the set of buckets at the end of `payload`, or None if that is no valid label."""
     if len(payload) < LABEL_BYTES:
         return None

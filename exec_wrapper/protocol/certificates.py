@@ -4,18 +4,18 @@ An image has the library `cryptography` only if it may call any public host, so 
 """
 
 import hashlib
-from datetime import datetime, timezone
-from typing import Sequence, Union
+from collections.abc import Sequence
+from datetime import UTC, datetime
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-Key = Union[ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey]
+Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 # The agreed time of a request may be any time. The end is what RFC 5280 prescribes for "does not expire".
-_VALID_FROM = datetime(1970, 1, 2, tzinfo=timezone.utc)
-_VALID_UNTIL = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
+_VALID_FROM = datetime(1970, 1, 2, tzinfo=UTC)
+_VALID_UNTIL = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _KEY_END = b"-----END PRIVATE KEY-----\n"
 
 
@@ -39,7 +39,7 @@ class Issuer:
             serialization.load_pem_private_key(part + _KEY_END, None) for part in chain.split(_KEY_END)[:-1]
         )
         if not (isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(authority, rsa.RSAPrivateKey)):
-            raise ValueError("a key has the wrong type")  # noqa: TRY004 - the file's content is at fault
+            raise ValueError("a key has the wrong type")
         self._key, self._authority = key, authority
 
     def chain_for(self, name: str) -> bytes:

@@ -10,7 +10,7 @@ Source: docs/internals/rules.md, N1 to N4.
 """
 
 import re
-from typing import Sequence
+from collections.abc import Sequence
 
 from exec_wrapper.protocol.operator_requests import SCHEDULE, OperatorRequest
 from exec_wrapper.protocol.wire import OPERATOR_PREFIX

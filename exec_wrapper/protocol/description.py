@@ -11,7 +11,8 @@ container, and a user is `USER` or `USER:GROUP`, by name or number. Addresses an
 import json
 from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from pathlib import Path
-from typing import Any, Dict, List, Optional, Union, get_args, get_origin, get_type_hints
+from types import UnionType
+from typing import Any, get_args, get_origin, get_type_hints
 
 from exec_wrapper.errors import UsageError
 
@@ -50,16 +51,16 @@ class Process:
     """A process of the service. It stays in the foreground. Databases start first, then the others in order."""
 
     name: str
-    command: List[str]
+    command: list[str]
     user: str = "root"
-    environment: Dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
     working_directory: str = "/"
-    directories: List[Directory] = field(default_factory=list)
-    prepare_command: List[str] = field(default_factory=list)
+    directories: list[Directory] = field(default_factory=list)
+    prepare_command: list[str] = field(default_factory=list)
     """Run before every start, as `user` and without the shim, for example to create an empty database."""
     ready_address: str = ""
     """The process is ready when this address accepts a connection."""
-    ready_command: List[str] = field(default_factory=list)
+    ready_command: list[str] = field(default_factory=list)
     """The process is ready when this command, run as `user`, exits with 0."""
     ready_timeout_ms: int = 900_000
     """Generous, to allow for emulated VMs on a busy host. The cell limits the whole boot with `[timeouts] boot_ms`."""
@@ -79,7 +80,7 @@ class Process:
     caches_only_files: bool = False
     """With `replace_workers`: its workers keep no rows between requests, so a lane's survive a write to a database."""
     root: str = ""
-    secret_environment: Dict[str, str] = field(default_factory=dict)
+    secret_environment: dict[str, str] = field(default_factory=dict)
     """Like that of the description. These variables and `environment` override all shared ones."""
     stop_grace_s: int = STOP_GRACE_S
     """How much of its time a daemon gets after its stop signal."""
@@ -103,7 +104,7 @@ class StoreSpec:
 
     kind: str
     name: str
-    options: Dict[str, Any] = field(default_factory=dict)
+    options: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -124,7 +125,7 @@ class Request:
 
     path: str
     method: str = "GET"
-    headers: Dict[str, str] = field(default_factory=dict)
+    headers: dict[str, str] = field(default_factory=dict)
     """`Host` defaults to the description's `host`."""
     body: str = ""
 
@@ -134,9 +135,9 @@ class Command:
     """A management command. The operator's arguments are appended to `command`."""
 
     name: str
-    command: List[str]
+    command: list[str]
     user: str = "root"
-    environment: Dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
     working_directory: str = "/"
     timeout_ms: int = 60_000
     root: str = ""
@@ -148,8 +149,8 @@ class Periodic:
 
     name: str
     interval_s: int
-    request: Optional[Request] = None
-    command: List[str] = field(default_factory=list)
+    request: Request | None = None
+    command: list[str] = field(default_factory=list)
     """The name of a `Command`, followed by arguments."""
 
 
@@ -161,7 +162,7 @@ class Worker:
     """Has the worker's name. With a preset, it gets the job on its standard input."""
     preset: str
     """One of "rq", "celery" and "sidekiq", or empty if the command takes a job from its queue itself."""
-    queues: List[str]
+    queues: list[str]
     """Their names in the preset's library, or else their keys. The most urgent is first."""
     take_from: str = "left"
     attempts_max: int = 3
@@ -177,10 +178,10 @@ class Step:
     name: str
     run: str
     user: str = "root"
-    environment: Dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
     working_directory: str = "/"
     root: str = ""
-    secret_environment: Dict[str, str] = field(default_factory=dict)
+    secret_environment: dict[str, str] = field(default_factory=dict)
     """As in `Process`."""
 
 
@@ -205,21 +206,21 @@ class Container:
     root: str = CONTAINER_ROOT
     user: str = "root"
     """Owns the volumes that the image lacks."""
-    environment: Dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
     """Variables for all that runs in the container. They override those of the description."""
-    hosts: List[str] = field(default_factory=list)
+    hosts: list[str] = field(default_factory=list)
     """Further names for 127.0.0.1."""
-    migrations: List[Command] = field(default_factory=list)
+    migrations: list[Command] = field(default_factory=list)
     """Run while only the databases are running: during the setup, and in an upgrade."""
-    leftovers: List[str] = field(default_factory=list)
+    leftovers: list[str] = field(default_factory=list)
     """The pid files and sockets that are removed before each start. The setup finds them."""
-    emptied: List[str] = field(default_factory=list)
+    emptied: list[str] = field(default_factory=list)
     """The directories whose files the setup removes."""
-    writable: List[str] = field(default_factory=list)
+    writable: list[str] = field(default_factory=list)
     """The directories that the setup creates, or gives to `user` if that cannot write to them."""
-    excluded: List[str] = field(default_factory=list)
+    excluded: list[str] = field(default_factory=list)
     """The volumes that the operator has chosen not to replicate."""
-    lasting: List[Lasting] = field(default_factory=list)
+    lasting: list[Lasting] = field(default_factory=list)
     """The daemons that the container starts by itself. The setup finds them."""
     runs_daemons: bool = False
     """Whether `lasting` are kept from starting, and run like `Description.daemons` instead."""
@@ -233,7 +234,7 @@ class OutsideRule:
 
     url: str
     """`SCHEME://HOST[:PORT][/PREFIX]`, as the operator wrote it, or `ANY_HOST`."""
-    methods: List[str]
+    methods: list[str]
     kind: str
     """One of "deferred", "lookup" and "effect"."""
     timeout_ms: int = 10_000
@@ -261,71 +262,71 @@ class Description:
     state_format: int = 1
     host: str = "localhost"
     """The `Host` header of warm-up requests, periodic requests and the barrier."""
-    environment: Dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
     """Environment variables for every process, step and command."""
-    processes: List[Process] = field(default_factory=list)
-    barrier: Optional[Barrier] = None
+    processes: list[Process] = field(default_factory=list)
+    barrier: Barrier | None = None
     """If None, a request counts as finished when the service closes the connection."""
     request_timeout_ms: int = 30_000
-    stores: List[StoreSpec] = field(default_factory=list)
-    refusals: List[Refusal] = field(default_factory=list)
-    warm_up: List[Request] = field(default_factory=list)
-    periodic: List[Periodic] = field(default_factory=list)
-    commands: List[Command] = field(default_factory=list)
-    steps_before_start: List[Step] = field(default_factory=list)
+    stores: list[StoreSpec] = field(default_factory=list)
+    refusals: list[Refusal] = field(default_factory=list)
+    warm_up: list[Request] = field(default_factory=list)
+    periodic: list[Periodic] = field(default_factory=list)
+    commands: list[Command] = field(default_factory=list)
+    steps_before_start: list[Step] = field(default_factory=list)
     """Run before any process has started."""
-    steps_after_start: List[Step] = field(default_factory=list)
+    steps_after_start: list[Step] = field(default_factory=list)
     """Run while all processes are running. The content of the stores afterwards is the initial state."""
     state_directory: str = "/var/lib/spare/state"
     """Holds the snapshot and the journal."""
     run_directory: str = "/run/spare"
     """Holds the memory page that the adapter shares with the shim."""
     shim_path: str = "/usr/local/lib/spare-shim.so"
-    read_prefixes: List[str] = field(default_factory=list)
+    read_prefixes: list[str] = field(default_factory=list)
     """A request that starts with one of these, such as `GET /`, is first tried in a lane, where it cannot write."""
-    lane_directories: List[str] = field(default_factory=list)
+    lane_directories: list[str] = field(default_factory=list)
     """Each additional lane has its own, empty copy of these. They must contain the application's sockets."""
-    scratch_directories: List[str] = field(default_factory=list)
+    scratch_directories: list[str] = field(default_factory=list)
     """When a request fills a disk, the files that it has changed here are deleted. No store is one of these."""
     disk_mib: int = 2048
     """No request may write more, even in a container, whose disk has no size."""
     restart_after: str = "never"
     """With "write" or "request", processes are also restarted as after a rewind when such a request has ended."""
-    dropped_headers: List[str] = field(default_factory=list)
+    dropped_headers: list[str] = field(default_factory=list)
     """Names of headers that are removed from the service's replies."""
-    framings: List[str] = field(default_factory=list)
+    framings: list[str] = field(default_factory=list)
     """Keys of `framings.FRAMINGS`, which are applied to the service's replies."""
     has_own_network: bool = False
     """Whether the adapter has a network namespace to itself, as in every image. If not, it listens on no TCP port."""
     leaves_smtp_port: bool = False
     """The adapter does not listen on port 25, because a process of the service may do so."""
-    outside: List[OutsideRule] = field(default_factory=list)
-    gateway_keys: List[str] = field(default_factory=list)
+    outside: list[OutsideRule] = field(default_factory=list)
+    gateway_keys: list[str] = field(default_factory=list)
     """The Ed25519 public keys whose messages the adapter accepts, in hexadecimal."""
     outside_address: str = "127.0.0.1"
     """The IPv4 address that `/etc/hosts` gives for the hosts of `outside`. The adapter adds it to `lo`."""
     outside_certificate: str = ""
     """A PEM file with the certificate for those hosts and its key. Empty if no rule uses HTTPS."""
-    workers: List[Worker] = field(default_factory=list)
-    container: Optional[Container] = None
-    secret_environment: Dict[str, str] = field(default_factory=dict)
+    workers: list[Worker] = field(default_factory=list)
+    container: Container | None = None
+    secret_environment: dict[str, str] = field(default_factory=dict)
     """Variables for all but the databases. Each has the name of the file in `secrets_directory` with its value."""
     secrets_directory: str = "/etc/spare/secrets"
     restart_after_warm_up: bool = True
     """Whether undoing the writes of the warm-up restarts the processes that cache state, as any other undo does."""
-    steps_before_application: List[Step] = field(default_factory=list)
+    steps_before_application: list[Step] = field(default_factory=list)
     """Run at the build, when only the databases have started."""
     fixed_addresses: bool = False
     """The application and the commands run without address randomization."""
     agreed_monotonic_clock: bool = False
     """The application's monotonic clock is set from the agreed time of each request."""
-    daemons: List[Process] = field(default_factory=list)
+    daemons: list[Process] = field(default_factory=list)
     """Lasting background processes, which run only inside ordered requests. None has an address to wait for."""
-    settle_ms: Optional[int] = None
+    settle_ms: int | None = None
     """If set, the application runs under the supervisor, and this much of its time passes after each reply."""
     stray_changes: str = "undo"
     """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
-    go_programs: List[GoProgram] = field(default_factory=list)
+    go_programs: list[GoProgram] = field(default_factory=list)
     """The setup finds these."""
     https_address: str = ""
     """If set, it replaces `http_address` for a request whose client has used HTTPS. It speaks plain HTTP too."""
@@ -340,7 +341,7 @@ class Description:
         return json.dumps(asdict(self), indent=2, sort_keys=True) + "\n"
 
 
-def live_directories(description: Description) -> Dict[str, Path]:
+def live_directories(description: Description) -> dict[str, Path]:
     """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
     found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
     found.update(
@@ -359,7 +360,7 @@ def parse_description(text: str) -> Description:
     try:
         description: Description = _convert(json.loads(text), Description, "service")
     except (TypeError, ValueError) as error:
-        raise UsageError("the compiled service description is invalid: %s; rebuild the image" % error) from error
+        raise UsageError(f"the compiled service description is invalid: {error}; rebuild the image") from error
     return description
 
 
@@ -372,28 +373,28 @@ def read_description(path: Path = DESCRIPTION_PATH) -> Description:
     try:
         return parse_description(path.read_text(encoding="utf-8"))
     except OSError as error:
-        raise UsageError("cannot read the service description %s: %s" % (path, error.strerror)) from error
+        raise UsageError(f"cannot read the service description {path}: {error.strerror}") from error
 
 
 def _convert(value: Any, wanted: Any, where: str) -> Any:
     origin, arguments = get_origin(wanted), get_args(wanted)
     if wanted is Any:
         return value
-    if origin is Union:
+    if origin is UnionType:
         return None if value is None else _convert(value, arguments[0], where)
     expected = dict if is_dataclass(wanted) else origin or wanted
     if not isinstance(value, expected):
-        raise TypeError("%s must be of type %s" % (where, expected.__name__))
+        raise TypeError(f"{where} must be of type {expected.__name__}")
     if origin is list:
-        return [_convert(item, arguments[0], "%s[%d]" % (where, index)) for index, item in enumerate(value)]
+        return [_convert(item, arguments[0], f"{where}[{index}]") for index, item in enumerate(value)]
     if origin is dict:
-        return {key: _convert(item, arguments[1], "%s.%s" % (where, key)) for key, item in value.items()}
+        return {key: _convert(item, arguments[1], f"{where}.{key}") for key, item in value.items()}
     return _convert_record(value, wanted, where) if is_dataclass(wanted) else value
 
 
-def _convert_record(value: Dict[str, Any], record: Any, where: str) -> Any:
+def _convert_record(value: dict[str, Any], record: Any, where: str) -> Any:
     unknown = sorted(set(value) - {member.name for member in fields(record)})
     if unknown:
-        raise TypeError("%s has the unknown key %r" % (where, unknown[0]))
+        raise TypeError(f"{where} has the unknown key {unknown[0]!r}")
     types = get_type_hints(record)
-    return record(**{key: _convert(item, types[key], "%s.%s" % (where, key)) for key, item in value.items()})
+    return record(**{key: _convert(item, types[key], f"{where}.{key}") for key, item in value.items()})

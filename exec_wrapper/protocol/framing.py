@@ -13,7 +13,8 @@ Source: docs/internals/formats/wrapper-protocol.md.
 """
 
 import struct
-from typing import Any, Callable, Dict, Generic, List, Mapping, Tuple, TypeVar, Union
+from collections.abc import Callable, Mapping
+from typing import Any, Generic, TypeVar
 
 from exec_wrapper.protocol.wire import (
     EPOCH_BYTES,
@@ -131,7 +132,7 @@ def encode_execute(previous: int, sequence: int, timestamp_us: int, seed: bytes,
         ValueError: `seed` is not `SEED_BYTES` long.
     """
     if len(seed) != SEED_BYTES:
-        raise ValueError("a seed must have %d bytes, not %d" % (SEED_BYTES, len(seed)))
+        raise ValueError(f"a seed must have {SEED_BYTES} bytes, not {len(seed)}")
     length = 57 + len(payload)
     return EXECUTE_LAYOUT.pack(length, KIND_EXECUTE, previous, sequence, timestamp_us, seed) + payload
 
@@ -151,7 +152,7 @@ def encode_read_done(token: int, is_answered: bool, reply: bytes) -> bytes:
 def _encode_read(message: Read) -> bytes:
     token, sequence, timestamp_us, seed, payload = message
     if len(seed) != SEED_BYTES:
-        raise ValueError("a seed must have %d bytes, not %d" % (SEED_BYTES, len(seed)))
+        raise ValueError(f"a seed must have {SEED_BYTES} bytes, not {len(seed)}")
     return EXECUTE_LAYOUT.pack(57 + len(payload), KIND_READ, token, sequence, timestamp_us, seed) + payload
 
 
@@ -224,14 +225,14 @@ def _encode_notice(message: Notice) -> bytes:
 def _encode_text(text: str) -> bytes:
     data = text.encode()
     if len(data) > TEXT_BYTES_MAX:
-        raise ValueError("a text field may have at most %d bytes, not %d" % (TEXT_BYTES_MAX, len(data)))
+        raise ValueError(f"a text field may have at most {TEXT_BYTES_MAX} bytes, not {len(data)}")
     return TEXT_LENGTH_LAYOUT.pack(len(data)) + data
 
 
 def _exactly(data: bytes, size: int, name: str) -> bytes:
     # `struct` would silently pad or truncate the value.
     if len(data) != size:
-        raise ValueError("%s must have %d bytes, not %d" % (name, size, len(data)))
+        raise ValueError(f"{name} must have {size} bytes, not {len(data)}")
     return data
 
 
@@ -240,7 +241,7 @@ def bounded_text(text: str) -> str:
     return text.encode("utf-8", "replace")[:TEXT_BYTES_MAX].decode("utf-8", "ignore")
 
 
-_ENCODERS: Dict[type, Callable[[Any], bytes]] = {
+_ENCODERS: dict[type, Callable[[Any], bytes]] = {
     Hello: _encode_hello,
     Ping: lambda m: NUMBER_LAYOUT.pack(9, KIND_PING, m.token),
     Execute: lambda m: encode_execute(*m),
@@ -275,7 +276,7 @@ _ENCODERS: Dict[type, Callable[[Any], bytes]] = {
 }
 
 
-def encode_frame(message: Union[ToWrapper, FromWrapper]) -> bytes:
+def encode_frame(message: ToWrapper | FromWrapper) -> bytes:
     """Return the frame of `message`.
 
     Raises:
@@ -292,12 +293,12 @@ BodyDecoder = Callable[[bytes, int, int], Any]
 
 
 def _wrong_length(kind: str, size: int) -> WireError:
-    return WireError("a %s frame cannot have a body of %d bytes" % (kind, size))
+    return WireError(f"a {kind} frame cannot have a body of {size} bytes")
 
 
 def _flag(value: int) -> bool:
     if value > 1:
-        raise WireError("a flag must be 0 or 1, not %d" % value)
+        raise WireError(f"a flag must be 0 or 1, not {value}")
     return value == 1
 
 
@@ -357,10 +358,8 @@ def _decode_apply_updates(data: bytes, start: int, stop: int) -> ApplyUpdates:
     _, _, previous, up_to, count = APPLY_UPDATES_LAYOUT.unpack_from(data, start - 5)
     position = start + 20
     if count * 12 > stop - position:
-        raise WireError(
-            "an ApplyUpdates frame announces %d updates, which cannot fit in %d bytes" % (count, stop - position)
-        )
-    updates: List[Tuple[int, bytes]] = []
+        raise WireError(f"an ApplyUpdates frame announces {count} updates, which cannot fit in {stop - position} bytes")
+    updates: list[tuple[int, bytes]] = []
     for _ in range(count):
         if stop - position < 12:
             raise WireError("an ApplyUpdates frame ends within an update")
@@ -398,18 +397,18 @@ def _decode_wrapper_hello(data: bytes, start: int, stop: int) -> WrapperHello:
     return WrapperHello(epoch, cursor, state_format, _flag(is_concurrent), service, version, image, protocol)
 
 
-def _decode_text(data: bytes, position: int, stop: int) -> Tuple[str, int]:
+def _decode_text(data: bytes, position: int, stop: int) -> tuple[str, int]:
     field, end = _decode_short(data, position, stop)
     return _utf8(field), end
 
 
-def _decode_short(data: bytes, position: int, stop: int) -> Tuple[bytes, int]:
+def _decode_short(data: bytes, position: int, stop: int) -> tuple[bytes, int]:
     begin = position + TEXT_LENGTH_LAYOUT.size
     if begin > stop:
         raise WireError("a frame ends within a text field")
     end = begin + TEXT_LENGTH_LAYOUT.unpack_from(data, position)[0]
     if end > stop or end - begin > TEXT_BYTES_MAX:
-        raise WireError("a text field of %d bytes exceeds its frame or the size limit" % (end - begin))
+        raise WireError("a text field of %s bytes exceeds its frame or the size limit" % (end - begin))
     return data[begin:end], end
 
 
@@ -444,10 +443,10 @@ def _decode_readable(data: bytes, start: int, stop: int) -> Readable:
     if stop - start < 2:
         raise _wrong_length("Readable", stop - start)
     position = start + 2
-    prefixes: List[bytes] = []
+    prefixes: list[bytes] = []
     while position < stop:
         if len(prefixes) == READ_PREFIXES_MAX:
-            raise WireError("a Readable frame has more than %d prefixes" % READ_PREFIXES_MAX)
+            raise WireError(f"a Readable frame has more than {READ_PREFIXES_MAX} prefixes")
         prefix, position = _decode_short(data, position, stop)
         prefixes.append(prefix)
     return Readable(READABLE_LAYOUT.unpack_from(data, start - 5)[2], tuple(prefixes))
@@ -481,7 +480,7 @@ def _decode_notice(data: bytes, start: int, stop: int) -> Notice:
     return Notice(kind, text)
 
 
-_TO_WRAPPER: Dict[int, BodyDecoder] = {
+_TO_WRAPPER: dict[int, BodyDecoder] = {
     KIND_HELLO: _decode_hello,
     KIND_PING: _fixed(NUMBER_LAYOUT, Ping, "Ping"),
     KIND_EXECUTE: _decode_execute,
@@ -500,7 +499,7 @@ _TO_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_STAGE: _decode_stage,
 }
 
-_FROM_WRAPPER: Dict[int, BodyDecoder] = {
+_FROM_WRAPPER: dict[int, BodyDecoder] = {
     KIND_WRAPPER_HELLO: _decode_wrapper_hello,
     KIND_PONG: _fixed(NUMBER_LAYOUT, Pong, "Pong"),
     KIND_EXECUTED: _decode_executed,
@@ -532,7 +531,7 @@ class FrameDecoder(Generic[Message]):
         """Start at a frame boundary; `frame_bytes_max` bounds the `length` field."""
         self._decoders = decoders
         self.frame_bytes_max = frame_bytes_max
-        self._pieces: List[bytes] = []
+        self._pieces: list[bytes] = []
         self._pieces_bytes = 0
         self._needed_bytes = HEADER_BYTES
         self._error = ""
@@ -542,7 +541,7 @@ class FrameDecoder(Generic[Message]):
         """Number of buffered bytes of the current incomplete frame."""
         return self._pieces_bytes
 
-    def feed(self, data: bytes) -> List[Message]:
+    def feed(self, data: bytes) -> list[Message]:
         """Return the messages that `data` completes.
 
         Raises:
@@ -558,7 +557,7 @@ class FrameDecoder(Generic[Message]):
             if self._pieces_bytes < self._needed_bytes:
                 return []
             data = b"".join(self._pieces)
-        messages: List[Message] = []
+        messages: list[Message] = []
         try:
             rest = self._decode(data, messages)
         except WireError as error:
@@ -571,7 +570,7 @@ class FrameDecoder(Generic[Message]):
         self._pieces_bytes = len(data) - rest
         return messages
 
-    def _decode(self, data: bytes, messages: List[Message]) -> int:
+    def _decode(self, data: bytes, messages: list[Message]) -> int:
         """Append every complete message of `data`; return where the first incomplete frame begins."""
         decoders = self._decoders
         unpack_from = HEADER_LAYOUT.unpack_from
@@ -582,9 +581,9 @@ class FrameDecoder(Generic[Message]):
             length, kind = unpack_from(data, position)
             decode = decoders.get(kind)
             if decode is None:
-                raise WireError("a frame of unknown kind 0x%02x" % kind)
+                raise WireError(f"a frame of unknown kind 0x{kind:02x}")
             if not 1 <= length <= frame_bytes_max:
-                raise WireError("a frame has %d bytes; the allowed range is 1 to %d" % (length, frame_bytes_max))
+                raise WireError(f"a frame has {length} bytes; the allowed range is 1 to {frame_bytes_max}")
             stop = position + 4 + length
             if stop > end:
                 self._needed_bytes = 4 + length

@@ -11,7 +11,7 @@ Source: docs/internals/rules.md, W1 to W4.
 """
 
 import re
-from typing import List, Optional, Sequence
+from collections.abc import Sequence
 
 from exec_wrapper.protocol.wire import GATEWAY_PREFIX, OPERATOR_PREFIX
 
@@ -43,11 +43,11 @@ def can_be_member(payload: bytes) -> bool:
 
 def encode_envelope(members: Sequence[bytes], names: Sequence[str] = ()) -> bytes:
     """Return an envelope. Events and the archive show the `names` of its members, which must hold no secret."""
-    description = ("of %d: %s" % (len(members), ", ".join(dict.fromkeys(names)))).encode()
+    description = ("of {}: {}".format(len(members), ", ".join(dict.fromkeys(names)))).encode()
     return PREFIX + description[:_DESCRIPTION_BYTES_MAX] + b"\r\n" + _join(members)
 
 
-def decode_envelope(payload: bytes) -> Optional[List[bytes]]:
+def decode_envelope(payload: bytes) -> list[bytes] | None:
     """Return the members, or None unless the payload is a valid envelope."""
     if not is_envelope(payload) or len(payload) > TOTAL_BYTES_MAX + 1024:
         return None
@@ -61,12 +61,12 @@ def encode_replies(replies: Sequence[bytes]) -> bytes:
     return _REPLIES + _join(replies)
 
 
-def decode_replies(reply: bytes) -> List[bytes]:
+def decode_replies(reply: bytes) -> list[bytes]:
     """Return the replies to the members that were executed. An adapter that refuses an envelope replies in HTTP."""
     return _split(reply[len(_REPLIES) :]) if reply[: len(_REPLIES)] == _REPLIES else []
 
 
-def messages_in(data: bytes) -> List[bytes]:
+def messages_in(data: bytes) -> list[bytes]:
     """Return the HTTP messages in an envelope or in its reply, which may be cut off; none for any other data."""
     return _split(data.partition(b"\r\n")[2]) if is_envelope(data) else decode_replies(data)
 
@@ -75,8 +75,8 @@ def _join(messages: Sequence[bytes]) -> bytes:
     return b"".join(part for message in messages for part in (b"\r\n%d\r\n" % len(message), message))
 
 
-def _split(data: bytes) -> List[bytes]:
-    messages: List[bytes] = []
+def _split(data: bytes) -> list[bytes]:
+    messages: list[bytes] = []
     position = 0
     while len(messages) < MEMBERS_MAX and (length := _LENGTH.match(data, position)):
         position = length.end() + int(length[1])

@@ -7,8 +7,9 @@ Replicas also vote on the error replies defined here, so their texts must stay t
 """
 
 import re
+from collections.abc import Sequence
 from email.utils import formatdate
-from typing import List, NamedTuple, Optional, Sequence, Tuple
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from exec_wrapper.protocol.description import Refusal, Request
@@ -31,7 +32,7 @@ class HttpRequest(NamedTuple):
 
     method: bytes
     target: bytes
-    lines: List[bytes]
+    lines: list[bytes]
     """The request line and the header lines."""
     body: memoryview
     """The body as the client sent it, including any chunked encoding."""
@@ -47,8 +48,8 @@ class HttpReply(NamedTuple):
 
     status: int
     reason: bytes
-    header_lines: List[bytes]
-    body: Optional[List[bytes]]
+    header_lines: list[bytes]
+    body: list[bytes] | None
     """The body in pieces, without transfer encoding; None if it exceeded the limit and was dropped."""
 
 
@@ -89,18 +90,18 @@ def header_name(line: bytes) -> bytes:
     return line.partition(b":")[0].lower()
 
 
-def header_value(lines: Sequence[bytes], name: bytes) -> Optional[bytes]:
+def header_value(lines: Sequence[bytes], name: bytes) -> bytes | None:
     """Return the value of the first header line with the lower-case `name`."""
     return next((line.partition(b":")[2].strip() for line in lines if header_name(line) == name), None)
 
 
-def chunk_size(line: bytes) -> Optional[int]:
+def chunk_size(line: bytes) -> int | None:
     """Return the size in the first line of a chunk, or None if it is malformed. Source: RFC 9112, section 7.1."""
     match = _CHUNK_LINE.fullmatch(line)
     return int(match[1], 16) if match else None
 
 
-def parse_request(payload: bytes) -> Optional[HttpRequest]:
+def parse_request(payload: bytes) -> HttpRequest | None:
     """Parse a request. Return None if it is malformed, or incomplete so that the service would wait for the rest."""
     end = payload.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
     lines = payload[: max(end, 0)].split(b"\r\n")
@@ -123,11 +124,11 @@ def encode_request(request: Request, host: str) -> bytes:
     headers = {"Host": host, **{name.title(): value for name, value in request.headers.items()}}
     if body or request.method not in ("GET", "HEAD"):
         headers["Content-Length"] = str(len(body))
-    lines = ["%s %s HTTP/1.1" % (request.method, request.path), *("%s: %s" % item for item in headers.items())]
+    lines = [f"{request.method} {request.path} HTTP/1.1", *("{}: {}".format(*item) for item in headers.items())]
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-def find_refusal(rules: Sequence[Refusal], request: HttpRequest) -> Optional[HttpReply]:
+def find_refusal(rules: Sequence[Refusal], request: HttpRequest) -> HttpReply | None:
     """Return the reply of the first rule that refuses the request."""
     for rule in rules:
         if _matches(rule, request):
@@ -150,8 +151,8 @@ def canonical_reply(reply: HttpReply, method: bytes, timestamp_us: int, bytes_ma
 
 
 def _canonical_parts(
-    reply: HttpReply, body: List[bytes], method: bytes, timestamp_us: int
-) -> Tuple[bytes, List[bytes]]:
+    reply: HttpReply, body: list[bytes], method: bytes, timestamp_us: int
+) -> tuple[bytes, list[bytes]]:
     lines = [b"HTTP/1.1 %d %s" % (reply.status, reply.reason)]
     lines.append(b"Date: " + formatdate(timestamp_us // 1_000_000, usegmt=True).encode())
     lines += [line for line in reply.header_lines if header_name(line) not in _DROPPED_FROM_REPLIES]

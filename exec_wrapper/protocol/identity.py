@@ -13,6 +13,6 @@ import struct
 UNNAMED = "spare-unnamed"
 READY = b"spare-ready-1\n"
 SEED_BYTES = 32
-IDENTITY = struct.Struct(">64pq%ds" % SEED_BYTES)
+IDENTITY = struct.Struct(f">64pq{SEED_BYTES}s")
 """The domain id, the time in nanoseconds since 1970, and a random seed."""
 RENEWED = b"spare-renewed\n"

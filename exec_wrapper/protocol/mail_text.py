@@ -35,7 +35,7 @@ def quote_names(value: str) -> str:
         is_other = "@" in name and " " not in name and name.lower() != address[1].lower()
         if start >= end and not is_other and _SPECIAL.search(masked, start, address.start()):
             words = filter(None, (" ".join(word.split()) for word in ENCODED_WORD.split(name)))
-            quoted = ['"%s" ' % email.utils.quote(word) if _SPECIAL.search(word) else word + " " for word in words]
+            quoted = [f'"{email.utils.quote(word)}" ' if _SPECIAL.search(word) else word + " " for word in words]
             pieces += [value[end:start], *quoted]
             end = address.start()
         pieces.append(value[end : address.end()])

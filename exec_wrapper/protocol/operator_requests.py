@@ -6,7 +6,8 @@ manager can submit one. The first line omits the arguments, because alarms quote
 
 import json
 import re
-from typing import NamedTuple, Optional, Sequence, Tuple
+from collections.abc import Sequence
+from typing import NamedTuple
 from urllib.parse import quote
 
 from exec_wrapper.protocol.wire import OPERATOR_PREFIX
@@ -41,10 +42,10 @@ class OperatorRequest(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the payload."""
-        return PREFIX + ("%s %s\r\n%s" % (self.kind, quote(self.name), json.dumps(self))).encode()
+        return PREFIX + (f"{self.kind} {quote(self.name)}\r\n{json.dumps(self)}").encode()
 
 
-def decode_operator_request(payload: bytes) -> Optional[OperatorRequest]:
+def decode_operator_request(payload: bytes) -> OperatorRequest | None:
     """Return the request in a payload that starts with `PREFIX`, or None if it is malformed."""
     try:
         request = OperatorRequest(*json.loads(payload.partition(b"\r\n")[2]))
@@ -71,7 +72,7 @@ def encode_quota_request(quota_bytes: int) -> bytes:
     return _QUOTA_REQUEST % quota_bytes
 
 
-def decode_quota_request(payload: bytes) -> Optional[int]:
+def decode_quota_request(payload: bytes) -> int | None:
     """Return the wanted quota, or None for any other request."""
     match = _QUOTA_PATTERN.fullmatch(payload)
     return int(match[1]) if match else None
@@ -82,7 +83,7 @@ def encode_usage(used_bytes: int, quota_bytes: int) -> bytes:
     return _QUOTA_REPLY % (used_bytes, quota_bytes)
 
 
-def decode_usage(reply: bytes) -> Optional[Tuple[int, int]]:
+def decode_usage(reply: bytes) -> tuple[int, int] | None:
     """Return the used bytes and the quota, or None if the reply is from another kind of service."""
     match = re.fullmatch(_QUOTA_REPLY.replace(b"%d", _NUMBER), reply)
     return (int(match[1]), int(match[2])) if match else None

@@ -12,7 +12,8 @@ the *claim* for a call or a mail before it sends it. See docs/internals/rules/ou
 
 import json
 import re
-from typing import Any, Callable, List, NamedTuple, Optional, Sequence, Tuple, Type, TypeVar, Union
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from exec_wrapper.protocol import http_messages as http
@@ -42,7 +43,7 @@ VALID_US = 60_000_000
 TEXT_CHARACTERS_MAX = 300
 """The reason for a failure."""
 
-Headers = Sequence[Tuple[str, str]]
+Headers = Sequence[tuple[str, str]]
 """Names and values, decoded as Latin-1, without `Host` and the headers that describe a connection or a length."""
 
 
@@ -56,7 +57,7 @@ class Call(NamedTuple):
 
     def describe(self) -> str:
         """Return the method and the URL without its query, which may hold a secret."""
-        return "%s %s" % (self.method, self.url.partition("?")[0][:TEXT_CHARACTERS_MAX])
+        return "{} {}".format(self.method, self.url.partition("?")[0][:TEXT_CHARACTERS_MAX])
 
 
 class Mail(NamedTuple):
@@ -67,7 +68,7 @@ class Mail(NamedTuple):
     data: bytes
 
 
-Item = Union[Call, Mail]
+Item = Call | Mail
 
 
 class Answer(NamedTuple):
@@ -106,7 +107,7 @@ def is_public_name(host: str) -> bool:
     return _PUBLIC_NAME.fullmatch(host) is not None
 
 
-def find_rule(rules: Sequence[OutsideRule], method: str, url: str) -> Optional[OutsideRule]:
+def find_rule(rules: Sequence[OutsideRule], method: str, url: str) -> OutsideRule | None:
     """Return the rule with the longest path prefix that allows the call. A prefix matches only whole segments.
 
     A rule for `ANY_HOST` applies if no other does, to a public name and the default port of the scheme.
@@ -124,7 +125,7 @@ def find_rule(rules: Sequence[OutsideRule], method: str, url: str) -> Optional[O
     return best
 
 
-def split_url(url: str) -> Optional[Tuple[str, str]]:
+def split_url(url: str) -> tuple[str, str] | None:
     """Return `SCHEME://HOST:PORT` and the path, or None if a server could understand the URL as another one.
 
     That includes a dot segment, even a percent-encoded one, with which a call could leave the prefix of its rule.
@@ -136,17 +137,19 @@ def split_url(url: str) -> Optional[Tuple[str, str]]:
         return None
     host, _, port = parts.netloc.lower().partition(":")
     host = host[:-1] if host.endswith(".") and host != "." else host  # An absolute name must not evade its host's rule.
-    return "%s://%s:%d" % (parts.scheme, host, int(port or (443 if parts.scheme == "https" else 80))), parts.path or "/"
+    return "{}://{}:{}".format(
+        parts.scheme, host, int(port or (443 if parts.scheme == "https" else 80))
+    ), parts.path or "/"
 
 
 # ── encoding ──
 
-Record = TypeVar("Record", bound=Tuple[Any, ...])
+Record = TypeVar("Record", bound=tuple[Any, ...])
 
 
 def pack(value: object) -> bytes:
     """Encode a value as one line of JSON, followed by the byte strings that it contains. It must contain no dict."""
-    strings: List[bytes] = []
+    strings: list[bytes] = []
 
     def set_aside(string: bytes) -> object:
         strings.append(string)
@@ -155,7 +158,7 @@ def pack(value: object) -> bytes:
     return b"".join([json.dumps(value, default=set_aside, separators=(",", ":")).encode(), b"\n", *strings])
 
 
-def unpack(kind: Type[Record], data: bytes) -> Record:
+def unpack(kind: type[Record], data: bytes) -> Record:
     """Reverse `pack` for a named tuple. Tuples inside it become lists, and fields of a later release are ignored."""
     end = position = data.index(b"\n") + 1
 
@@ -224,7 +227,7 @@ def encode_message(message: Message, now_us: int, sign: Callable[[bytes], bytes]
     )
 
 
-def decode_message(payload: bytes, is_signed: Callable[[bytes, bytes], bool]) -> Optional[Message]:
+def decode_message(payload: bytes, is_signed: Callable[[bytes, bytes], bool]) -> Message | None:
     """Return the message in a request that begins with `MESSAGE_START`, if `is_signed(data, signature)` accepts it."""
     body = payload.partition(b"\r\n\r\n")[2]
     signature, content = body[:SIGNATURE_BYTES], body[SIGNATURE_BYTES:]
@@ -264,14 +267,14 @@ class Status(NamedTuple):
     step: int = 0
     body: bytes = b""
 
-    def reply(self, shown: Optional[http.HttpReply] = None) -> http.HttpReply:
+    def reply(self, shown: http.HttpReply | None = None) -> http.HttpReply:
         """Return the HTTP reply. `shown` is what a client sees if it has not connected through the gateway."""
         shown = shown or http.HttpReply(200, b"OK", [], [self.body])
         line = b"%s: %s %s %d" % (STATUS_HEADER, self.state.encode(), self.id.encode() or b"0", self.step)
         return shown._replace(header_lines=[line, *shown.header_lines])
 
 
-def read_status(reply: bytes) -> Optional[Status]:
+def read_status(reply: bytes) -> Status | None:
     """Return the status in a canonical reply, or None for an ordinary reply, of which it reads only the start."""
     start = bytes(reply[:512])
     found = _STATUS.match(start)
@@ -300,8 +303,8 @@ class Claimed(NamedTuple):
 class Listing(NamedTuple):
     """What there is to do for a gateway. The first three fields have pairs of an id and a step."""
 
-    calls: Sequence[Tuple[str, int]] = ()
-    mail: Sequence[Tuple[str, int]] = ()
-    deferred: Sequence[Tuple[str, int]] = ()
-    jobs: Sequence[Tuple[str, str]] = ()
+    calls: Sequence[tuple[str, int]] = ()
+    mail: Sequence[tuple[str, int]] = ()
+    deferred: Sequence[tuple[str, int]] = ()
+    jobs: Sequence[tuple[str, str]] = ()
     """The name of each worker that has a job, and the token of that job."""

@@ -6,12 +6,12 @@ Sequence numbers start at 1. A wrapper's *cursor* is the first sequence number t
 is a snapshot position: the snapshot includes every sequence number below it.
 
 `Execute`, `ApplyUpdates` and `TakeState` are *feed frames*. Their `previous` field is the last sequence number that the
-preceding feed frame on this connection covered (for the first frame, the wrapper's cursor − 1). This lets the wrapper
+preceding feed frame on this connection covered (for the first frame, the wrapper's cursor - 1). This lets the wrapper
 detect a gap.
 """
 
 import json
-from typing import NamedTuple, Optional, Tuple, Union
+from typing import NamedTuple
 
 PROTOCOL_VERSION = 1
 EPOCH_BYTES = 16
@@ -98,7 +98,7 @@ class WireError(Exception):
     The reader closes the connection. A replica manager also records the error as misbehavior of that domain.
     """
 
-    messages: Tuple[object, ...] = ()
+    messages: tuple[object, ...] = ()
     """Complete messages that came before the offending bytes in the same read; the reader may still use them."""
 
 
@@ -145,7 +145,7 @@ class ApplyUpdates(NamedTuple):
 
     previous: int
     up_to: int
-    updates: Tuple[Tuple[int, bytes], ...]
+    updates: tuple[tuple[int, bytes], ...]
 
 
 class TakeState(NamedTuple):
@@ -313,7 +313,7 @@ class Readable(NamedTuple):
 
     lanes: int
     """How many reads the service executes at the same time."""
-    prefixes: Tuple[bytes, ...]
+    prefixes: tuple[bytes, ...]
     """A request that starts with one of these is likely to change nothing. At most `READ_PREFIXES_MAX`."""
 
 
@@ -402,10 +402,10 @@ class StoreReport(NamedTuple):
 
     def notice(self) -> Notice:
         """Return the notice that carries this report."""
-        return Notice(STORE, "%d %d %d" % (self.used_bytes, self.quota_bytes, int(self.has_refused)))
+        return Notice(STORE, f"{self.used_bytes} {self.quota_bytes} {int(self.has_refused)}")
 
 
-def parse_store_report(text: str) -> Optional[StoreReport]:
+def parse_store_report(text: str) -> StoreReport | None:
     """Reverse `StoreReport.notice`, and ignore further words. Return None for a malformed report."""
     words = text.split(" ", 3)[:3]
     if len(words) < 3 or not all(word.isdecimal() and len(word) <= 18 for word in words):
@@ -454,38 +454,38 @@ class Failed(NamedTuple):
     text: str
 
 
-ToWrapper = Union[
-    Hello,
-    Ping,
-    Execute,
-    ApplyUpdates,
-    TakeState,
-    NextPart,
-    CancelState,
-    SetState,
-    SetPart,
-    Sync,
-    OmitUpdates,
-    SyncBefore,
-    Rewind,
-    Read,
-    Try,
-    Stage,
-]
-FromWrapper = Union[
-    WrapperHello,
-    Pong,
-    Executed,
-    Applied,
-    Synced,
-    StatePart,
-    StateSet,
-    Rewound,
-    Failed,
-    Readable,
-    ReadDone,
-    ReadDetached,
-    Notice,
-    Triable,
-    Tried,
-]
+ToWrapper = (
+    Hello
+    | Ping
+    | Execute
+    | ApplyUpdates
+    | TakeState
+    | NextPart
+    | CancelState
+    | SetState
+    | SetPart
+    | Sync
+    | OmitUpdates
+    | SyncBefore
+    | Rewind
+    | Read
+    | Try
+    | Stage
+)
+FromWrapper = (
+    WrapperHello
+    | Pong
+    | Executed
+    | Applied
+    | Synced
+    | StatePart
+    | StateSet
+    | Rewound
+    | Failed
+    | Readable
+    | ReadDone
+    | ReadDetached
+    | Notice
+    | Triable
+    | Tried
+)

@@ -5,9 +5,10 @@ import sqlite3
 import tempfile
 import threading
 from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import IO, Callable, Deque, Generator, Iterator, List, Optional, Sequence, Tuple, Union
+from typing import IO
 
 from exec_wrapper.errors import AdapterError, UpdateNotApplied, UsageError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, INVALID_LABEL, LABEL_BYTES, decode_label
@@ -58,14 +59,14 @@ class SpooledSnapshot:
 
     def __init__(self, source: Generator[bytes, None, None], database: Path) -> None:
         """`source` holds a read transaction of `database` until it ends."""
-        self._source, self._log = source, Path("%s-wal" % database)
+        self._source, self._log = source, Path(f"{database}-wal")
         self._log_bytes_free = max(LOG_BYTES_USUAL, self._log.stat().st_size)
         self._lock = threading.Lock()
-        self._file: Optional[IO[bytes]] = None
+        self._file: IO[bytes] | None = None
         """None unless there is something left to spool."""
-        self._spooled: Deque[Tuple[int, int]] = deque()
+        self._spooled: deque[tuple[int, int]] = deque()
         """The size and the offset of each unread part in the file."""
-        self._failure: Optional[Exception] = None
+        self._failure: Exception | None = None
 
     def parts(self) -> Iterator[bytes]:
         """Yield the parts of the source. The file has no name, and is gone when this iterator is closed."""
@@ -103,7 +104,7 @@ class SpooledSnapshot:
             self._file.write(part)
             self._file.flush()
 
-    def _next_part(self, file: IO[bytes]) -> Optional[bytes]:
+    def _next_part(self, file: IO[bytes]) -> bytes | None:
         with self._lock:
             if self._failure is not None:
                 raise self._failure
@@ -119,7 +120,7 @@ class RecordAdapter:
     def __init__(
         self,
         handle: Handle,
-        directory: Union[Path, str],
+        directory: Path | str,
         *,
         service: str,
         version: str = "1",
@@ -127,7 +128,7 @@ class RecordAdapter:
         read_prefixes: Sequence[bytes] = (),
         quota_bytes: int = QUOTA_BYTES_DEFAULT,
         is_labelled: bool = False,
-        handle_operator: Optional[Handle] = None,
+        handle_operator: Handle | None = None,
     ) -> None:
         """Open the store, or create an empty one.
 
@@ -155,13 +156,13 @@ class RecordAdapter:
             raise UsageError(str(error)) from error
         self._table = Table(self._directory)
         self._handle_operator = handle_operator
-        self._sent: Optional[SpooledSnapshot] = None
+        self._sent: SpooledSnapshot | None = None
         self.can_try = is_labelled
         self.can_try_in_order = type(self).execute is RecordAdapter.execute  # `try_request` would bypass an override.
-        self._overlay: Optional[Overlay] = None
+        self._overlay: Overlay | None = None
         self._cursor = self._table.head.cursor
-        self._reported: Optional[StoreReport] = None
-        self._refused_at_bytes: Optional[int] = None
+        self._reported: StoreReport | None = None
+        self._refused_at_bytes: int | None = None
         with suppress(OSError, ValueError):
             self._refused_at_bytes = int((self._directory / _REFUSAL_FILE).read_bytes())
         self._saved_refusal = self._refused_at_bytes
@@ -171,7 +172,7 @@ class RecordAdapter:
         """Refuse each request whose reply and update together do not fit into `bytes_max`."""
         self._result_bytes_max = bytes_max - _HEADROOM_BYTES
 
-    def take_notices(self) -> List[Notice]:
+    def take_notices(self) -> list[Notice]:
         """Report the used bytes and the quota if they have changed. Updates in the overlay count too."""
         state = self._table if self._overlay is None else self._overlay.latest()
         used_bytes, quota_bytes = state.total_bytes(), state.quota().total_bytes or self._first_quota_bytes
@@ -270,7 +271,7 @@ class RecordAdapter:
     def begin_reads(self) -> None:
         """Reads need no preparation."""
 
-    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """Decline a request that changes anything. There is one lane, and its next call undoes that change."""
         outcome, _ = self._run(bytes(request), context, self._table)
         return None if outcome.update else outcome.reply
@@ -309,7 +310,7 @@ class RecordAdapter:
         if self._overlay is not None:
             self._overlay.trim(cursor)
 
-    def _run(self, request: bytes, context: RequestContext, table: Union[Table, View]) -> Tuple[Outcome, Update]:
+    def _run(self, request: bytes, context: RequestContext, table: Table | View) -> tuple[Outcome, Update]:
         """Run a request, and leave its change open. It may be kept only if there is an update."""
         self._table.roll_back()
         handle, buckets, mark = self._handle, ALL_BUCKETS, b""
@@ -356,8 +357,8 @@ class RecordAdapter:
 
     def _require_format(self, state_format: int) -> None:
         if state_format > self.state_format:
-            raise AdapterError("state format %d needs a newer version of %s" % (state_format, self.service))
+            raise AdapterError(f"state format {state_format} needs a newer version of {self.service}")
 
 
-def _refusal(reply: bytes) -> Tuple[Outcome, Update]:
+def _refusal(reply: bytes) -> tuple[Outcome, Update]:
     return Outcome(reply, b""), NO_CHANGE

@@ -2,8 +2,9 @@
 
 import os
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
-from typing import Any, Callable, Optional, Tuple
+from typing import Any
 
 from exec_wrapper.records.encoding import row_bytes
 from exec_wrapper.records.table import BATCH_BYTES, BATCH_ROWS_MAX, Table, checksum, connect, read_head
@@ -18,14 +19,14 @@ _INDEX = "SELECT key, (SELECT key FROM records WHERE id = keys.id) FROM keys WHE
 _NOT_DAMAGE = ("database is locked", "database or disk is full", "unable to open")
 """Before Python 3.11, only its text identifies an error of SQLite."""
 
-_Verdict = Optional[Tuple[Any, int]]
+_Verdict = tuple[Any, int] | None
 """Where to continue, and the bytes that were read; None for damage."""
 
 
 def check_table(table: Table) -> Check:
     """Verify the checksums of the head and of each row, and that the rows and their index match."""
     if not table.path.exists():
-        raise Damage("%s is missing" % table.path)
+        raise Damage(f"{table.path} is missing")
     try:
         with closing(connect(table.path)) as database:
             database.execute("PRAGMA wal_checkpoint(PASSIVE)")
@@ -38,13 +39,13 @@ def check_table(table: Table) -> Check:
             ((last_id, last_key),) = database.execute("SELECT max(id), (SELECT max(key) FROM keys) FROM records")
         if (last_id, last_key) != (None, None):
             if not isinstance(last_id, int) or not isinstance(last_key, (bytes, type(None))):
-                raise Damage("the index in %s is damaged" % table.path)
+                raise Damage(f"the index in {table.path} is damaged")
             yield from _walk(table, _ROWS, 0, last_id, _check_row)
             yield from _walk(table, _INDEX, b"", last_key or b"", _check_entry)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         if str(error).startswith(_NOT_DAMAGE):
             raise
-        raise Damage("SQLite cannot read %s" % table.path) from error  # Its own message may quote a value.
+        raise Damage(f"SQLite cannot read {table.path}") from error  # Its own message may quote a value.
 
 
 def _walk(table: Table, query: str, start: Any, last: Any, check: Callable[..., _Verdict]) -> Check:
@@ -55,7 +56,7 @@ def _walk(table: Table, query: str, start: Any, last: Any, check: Callable[..., 
             for row in found:
                 verdict = check(*row)
                 if verdict is None or verdict[0] <= start:
-                    raise Damage("a row or its index entry in %s is damaged" % table.path)
+                    raise Damage(f"a row or its index entry in {table.path} is damaged")
                 start, size, count = verdict[0], size + verdict[1], count + 1
                 if size >= BATCH_BYTES or count == BATCH_ROWS_MAX:
                     break

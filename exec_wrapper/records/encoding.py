@@ -4,7 +4,8 @@ Source: docs/internals/formats/records.md.
 """
 
 import struct
-from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol import operator_requests
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
@@ -22,13 +23,13 @@ _UPDATE_HEAD = struct.Struct(">4sBII")
 _USED = struct.Struct(">Bq")
 _USED_BYTES_MAX = 1 << 56
 """The sum over all buckets still fits into a share."""
-_SHARES = struct.Struct(">%dq" % BUCKET_COUNT)
+_SHARES = struct.Struct(f">{BUCKET_COUNT}q")
 _QUOTA = struct.Struct(">Q")
 _LENGTHS = struct.Struct(">II")
 _ABSENT = 0xFFFFFFFF
 
-Row = Tuple[bytes, bytes]
-Pair = Tuple[bytes, Optional[bytes]]
+Row = tuple[bytes, bytes]
+Pair = tuple[bytes, bytes | None]
 
 
 class Update(NamedTuple):
@@ -38,9 +39,9 @@ class Update(NamedTuple):
     """The start and the end of each deleted range, sorted. They are applied first. An end of None is no limit."""
     values: Sequence[Pair]
     """Keys and their new values, sorted. None deletes the key."""
-    used: Sequence[Tuple[int, int]] = ()
+    used: Sequence[tuple[int, int]] = ()
     """Buckets and their new used bytes, sorted."""
-    quota: Optional[Quota] = None
+    quota: Quota | None = None
     """The new quota, or None to keep it."""
 
 
@@ -97,7 +98,7 @@ def decode_update(data: bytes) -> Update:
     return Update(ranges, values, used, quota)
 
 
-def encode_snapshot(rows: Iterable[Row], quota_bytes: int = 0, shares: Tuple[int, ...] = ZEROS) -> Iterator[bytes]:
+def encode_snapshot(rows: Iterable[Row], quota_bytes: int = 0, shares: tuple[int, ...] = ZEROS) -> Iterator[bytes]:
     """Yield the pieces of a snapshot of `rows`, which are sorted by key. A quota of 0 leaves it to the service."""
     yield SNAPSHOT_MAGIC + _encode_quota(Quota(quota_bytes, shares))
     for key, value in rows:
@@ -105,13 +106,13 @@ def encode_snapshot(rows: Iterable[Row], quota_bytes: int = 0, shares: Tuple[int
     yield _encode_pair(b"", None)
 
 
-def decode_snapshot(parts: Iterable[bytes]) -> Tuple[int, Iterator[Row]]:
+def decode_snapshot(parts: Iterable[bytes]) -> tuple[int, Iterator[Row]]:
     """Like `decode_snapshot_with_shares`, but return only the total of the quota."""
     quota, rows = decode_snapshot_with_shares(parts)
     return quota.total_bytes, rows
 
 
-def decode_snapshot_with_shares(parts: Iterable[bytes]) -> Tuple[Quota, Iterator[Row]]:
+def decode_snapshot_with_shares(parts: Iterable[bytes]) -> tuple[Quota, Iterator[Row]]:
     """Return the quota and the rows. The iterator reads `parts` as it goes, and to their end."""
     reader = _Reader(parts, "snapshot")
     if reader.take(len(SNAPSHOT_MAGIC)) != SNAPSHOT_MAGIC:
@@ -129,13 +130,13 @@ def _decode_rows(reader: "_Reader") -> Iterator[Row]:
     reader.require_end()
 
 
-def _encode_quota(quota: Optional[Quota]) -> bytes:
+def _encode_quota(quota: Quota | None) -> bytes:
     if quota is None or not quota.total_bytes:
         return _QUOTA.pack(0)
     return _QUOTA.pack(quota.total_bytes) + _SHARES.pack(*quota.shares)
 
 
-def _encode_pair(first: bytes, second: Optional[bytes]) -> bytes:
+def _encode_pair(first: bytes, second: bytes | None) -> bytes:
     return _LENGTHS.pack(len(first), _ABSENT if second is None else len(second)) + first + (second or b"")
 
 
@@ -156,16 +157,16 @@ class _Reader:
             count -= len(self._rest)
             part = next(self._parts, None)
             if part is None:
-                raise ValueError("the %s is truncated" % self._subject)
+                raise ValueError(f"the {self._subject} is truncated")
             self._rest = memoryview(part)
         pieces.append(self._rest[:count])
         self._rest = self._rest[count:]
         return b"".join(pieces)
 
-    def quota(self) -> Optional[Quota]:
+    def quota(self) -> Quota | None:
         (total_bytes,) = _QUOTA.unpack(self.take(_QUOTA.size))
         if total_bytes > QUOTA_BYTES_MAX:
-            raise ValueError("the %s has a quota that is out of range" % self._subject)
+            raise ValueError(f"the {self._subject} has a quota that is out of range")
         return Quota(total_bytes, _SHARES.unpack(self.take(_SHARES.size))) if total_bytes else None
 
     def pair(self) -> Pair:
@@ -174,4 +175,4 @@ class _Reader:
 
     def require_end(self) -> None:
         if self._rest or any(self._parts):
-            raise ValueError("the %s has bytes after its end" % self._subject)
+            raise ValueError(f"the {self._subject} has bytes after its end")

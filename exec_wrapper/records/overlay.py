@@ -10,10 +10,11 @@ Unless it is 0, the committed row and all earlier changes of that key are hidden
 import heapq
 import sqlite3
 from bisect import bisect_left, bisect_right, insort
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from itertools import groupby
 from operator import itemgetter
-from typing import Dict, Generator, Iterator, List, Optional, Tuple, Union
+from typing import Union
 
 from exec_wrapper.errors import ProtocolError
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
@@ -45,13 +46,13 @@ class Overlay:
         self.database: sqlite3.Connection = connect(self._path)
         self.database.executescript(_SCHEMA)
         self.deletions = _Deletions()
-        self._updates: Dict[int, Tuple[int, Dict[int, int], Optional[Quota]]] = {}
+        self._updates: dict[int, tuple[int, dict[int, int], Quota | None]] = {}
         """The size of each update, its used bytes by bucket, and its quota."""
         self._bytes = 0
         # Sorted sequence numbers: of all updates, of those with a quota, and of those with a bucket's used bytes.
-        self._all: List[int] = []
-        self._with_quota: List[int] = []
-        self._with_used: List[List[int]] = [[] for _ in range(BUCKET_COUNT)]
+        self._all: list[int] = []
+        self._with_quota: list[int] = []
+        self._with_used: list[list[int]] = [[] for _ in range(BUCKET_COUNT)]
 
     def begin(self, sequence: int) -> "View":
         """Return a view whose changes replace the update at `sequence`. Call `keep` or `remove` afterwards."""
@@ -67,8 +68,9 @@ class Overlay:
         """Keep a view's changes, which amount to `update`. Raises `ProtocolError` if the overlay is full."""
         if len(self._all) >= OVERLAY_UPDATES_MAX or self._bytes + update_bytes > OVERLAY_BYTES_MAX:
             self.remove(sequence)
-            sizes = (len(self._all), self._bytes)
-            raise ProtocolError("the overlay is full with %d updates of %d bytes; apply them first" % sizes)
+            raise ProtocolError(
+                f"the overlay is full with {len(self._all)} updates of {self._bytes} bytes; apply them first"
+            )
         self._updates[sequence] = update_bytes, dict(update.used), update.quota
         self._bytes += update_bytes
         for index in self._indexes_of(sequence):
@@ -103,7 +105,7 @@ class Overlay:
         self.database.close()
         self._path.unlink(missing_ok=True)
 
-    def _indexes_of(self, sequence: int) -> List[List[int]]:
+    def _indexes_of(self, sequence: int) -> list[list[int]]:
         _, used, quota = self._updates[sequence]
         return [self._all, *([self._with_quota] if quota else []), *(self._with_used[bucket] for bucket in used)]
 
@@ -128,19 +130,19 @@ class View:
     def total_bytes(self) -> int:
         return sum(map(self.bucket_bytes, range(BUCKET_COUNT)))
 
-    def get(self, key: bytes) -> Optional[bytes]:
+    def get(self, key: bytes) -> bytes | None:
         deleted_at = self._deletions.latest(key, self._sequence)
         for (value,) in self._version(key, deleted_at):
             return value
         return None if deleted_at else self._table.get(key)
 
-    def key_bytes(self, key: bytes) -> Optional[int]:
+    def key_bytes(self, key: bytes) -> int | None:
         deleted_at = self._deletions.latest(key, self._sequence)
         for (value,) in self._version(key, deleted_at):
             return None if value is None else row_bytes(key, value)
         return None if deleted_at else self._table.key_bytes(key)
 
-    def scan(self, start: bytes, end: Optional[bytes]) -> Generator[Row, None, None]:
+    def scan(self, start: bytes, end: bytes | None) -> Generator[Row, None, None]:
         for first, last, deleted_at in self._deletions.pieces(start, end, self._sequence):
             with closing(self._table.scan(first, last)) as committed:
                 changed = self._changes(first, last, deleted_at)
@@ -150,7 +152,7 @@ class View:
                     if value is not None:
                         yield key, value
 
-    def count(self, start: bytes, end: Optional[bytes]) -> int:
+    def count(self, start: bytes, end: bytes | None) -> int:
         total = 0
         for first, last, deleted_at in self._deletions.pieces(start, end, self._sequence):
             total += 0 if deleted_at else self._table.count(first, last)
@@ -159,7 +161,7 @@ class View:
                 total += (value is not None) - was_counted
         return total
 
-    def range_bytes(self, start: bytes, end: Optional[bytes]) -> int:
+    def range_bytes(self, start: bytes, end: bytes | None) -> int:
         total = 0
         for first, last, deleted_at in self._deletions.pieces(start, end, self._sequence):
             total += 0 if deleted_at else self._table.range_bytes(first, last)
@@ -168,23 +170,23 @@ class View:
                 total -= 0 if deleted_at else self._table.key_bytes(key) or 0
         return total
 
-    def write(self, key: bytes, value: Optional[bytes]) -> None:
+    def write(self, key: bytes, value: bytes | None) -> None:
         self._database.execute("REPLACE INTO versions VALUES (?, ?, ?)", (key, self._stored, value))
 
-    def delete_range(self, start: bytes, end: Optional[bytes]) -> None:
+    def delete_range(self, start: bytes, end: bytes | None) -> None:
         condition, bounds = within(start, end)
-        query = "DELETE FROM versions INDEXED BY by_sequence%s AND sequence = ?" % condition  # noqa: S608 - a constant
+        query = f"DELETE FROM versions INDEXED BY by_sequence{condition} AND sequence = ?"  # noqa: S608 - a constant
         self._database.execute(query, (*bounds, self._stored))
         self._deletions.add(start, end, self._sequence)
 
     def roll_back(self) -> None:
         self._overlay.remove(self._sequence)
 
-    def _version(self, key: bytes, deleted_at: int) -> List[Tuple[Optional[bytes]]]:
+    def _version(self, key: bytes, deleted_at: int) -> list[tuple[bytes | None]]:
         """Return the latest change of a key, if there is one. An update's values apply after its ranges."""
         return self._database.execute(_LATEST, (key, _stored(deleted_at), self._stored)).fetchall()
 
-    def _changes(self, start: bytes, end: Optional[bytes], deleted_at: int) -> Iterator[Pair]:
+    def _changes(self, start: bytes, end: bytes | None, deleted_at: int) -> Iterator[Pair]:
         while True:
             ((key,),) = self._database.execute("SELECT min(key) FROM versions WHERE key >= ?", (start,))
             if key is None or (end is not None and key >= end):
@@ -199,10 +201,10 @@ class _Deletions:
 
     def __init__(self) -> None:
         self._starts = [b""]
-        self._sequences: List[List[int]] = [[]]
-        self._ranges: Dict[int, List[Pair]] = {}
+        self._sequences: list[list[int]] = [[]]
+        self._ranges: dict[int, list[Pair]] = {}
 
-    def add(self, start: bytes, end: Optional[bytes], sequence: int) -> None:
+    def add(self, start: bytes, end: bytes | None, sequence: int) -> None:
         if end is None or start < end:
             self._ranges.setdefault(sequence, []).append((start, end))
             for index in self._cut_out(start, end):
@@ -221,7 +223,7 @@ class _Deletions:
         """Return the number of the latest update that deletes `key` with a range, or 0."""
         return _latest(self._sequences[bisect_right(self._starts, key) - 1], up_to)
 
-    def pieces(self, start: bytes, end: Optional[bytes], up_to: int) -> Iterator[Tuple[bytes, Optional[bytes], int]]:
+    def pieces(self, start: bytes, end: bytes | None, up_to: int) -> Iterator[tuple[bytes, bytes | None, int]]:
         """Yield the bounds of each piece of a range, and what `latest` returns for its keys."""
         index = bisect_right(self._starts, start)
         while index < len(self._starts) and (end is None or self._starts[index] < end):
@@ -229,7 +231,7 @@ class _Deletions:
             start, index = self._starts[index], index + 1
         yield start, end, self.latest(start, up_to)
 
-    def _cut_out(self, start: bytes, end: Optional[bytes]) -> range:
+    def _cut_out(self, start: bytes, end: bytes | None) -> range:
         """Make pieces start at both bounds of a range, and return the indexes of the pieces inside it."""
         return range(self._cut(start), len(self._starts) if end is None else self._cut(end))
 
@@ -242,7 +244,7 @@ class _Deletions:
         return index
 
 
-def _latest(sequences: List[int], up_to: int) -> int:
+def _latest(sequences: list[int], up_to: int) -> int:
     index = bisect_right(sequences, up_to)
     return sequences[index - 1] if index else 0
 

@@ -5,7 +5,8 @@ A request that stays within the shares of its buckets therefore cannot exceed th
 buckets. Any other request needs a label with all buckets. It is checked against the total, and sets new shares.
 """
 
-from typing import Collection, NamedTuple, Sequence, Tuple
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
 
@@ -17,7 +18,7 @@ class Quota(NamedTuple):
 
     total_bytes: int = 0
     """0 until such a request has changed the store."""
-    shares: Tuple[int, ...] = ZEROS
+    shares: tuple[int, ...] = ZEROS
     """The bytes that each bucket may use."""
 
 

@@ -13,8 +13,8 @@ Source: docs/internals/formats/records.md, "The redo file".
 import os
 import struct
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Iterator, List, Tuple
 
 REDO_SUFFIX = "-redo.db"
 """A dump by release 0.4.0 takes this file for the newest database, and fails instead of missing its updates."""
@@ -39,10 +39,10 @@ class RedoFile:
         self._salt = os.urandom(_SALT_BYTES)
         """Part of each checksum. Old values follow the last entry, and a client could make one look like the next."""
         self._offset = 0
-        self.updates: List[bytes] = []
+        self.updates: list[bytes] = []
         """The updates since the last commit."""
 
-    def read(self, cursor: int) -> Iterator[Tuple[int, bytes]]:
+    def read(self, cursor: int) -> Iterator[tuple[int, bytes]]:
         """Yield the updates that continue from `cursor`, each with the cursor that follows it."""
         data, offset = os.pread(self._descriptor, BYTES_MAX, 0), _SALT_BYTES
         while (start := offset + _CHECKSUM.size) + _ENTRY.size <= len(data):

@@ -1,9 +1,10 @@
 """The keys and values as one request sees them."""
 
 import sqlite3
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import wraps
-from typing import Any, Callable, Dict, Iterator, List, Optional, Set, Tuple, TypeVar, Union, cast
+from typing import Any, TypeVar, cast
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, BUCKET_COUNT
@@ -53,25 +54,25 @@ class Rows:
     A range includes its start and excludes its end. An end of None is no limit.
     """
 
-    def __init__(self, table: Union[Table, View], first_quota_bytes: int, buckets: int) -> None:
+    def __init__(self, table: Table | View, first_quota_bytes: int, buckets: int) -> None:
         """`first_quota_bytes` applies if the state has no quota yet. The request may touch only `buckets`."""
         self._table, self._buckets = table, buckets
         self._quota = table.quota()
         self._quota_bytes = self._former_quota_bytes = self._quota.total_bytes or first_quota_bytes
-        self._former_used_bytes: Optional[int] = None
-        self._ranges: Set[Pair] = set()
-        self._values: Dict[bytes, Optional[bytes]] = {}
-        self._growth: Dict[int, int] = {}
+        self._former_used_bytes: int | None = None
+        self._ranges: set[Pair] = set()
+        self._values: dict[bytes, bytes | None] = {}
+        self._growth: dict[int, int] = {}
         """The bytes that this request has added to each bucket."""
         self._change_count = 0
-        self._failure: Optional[Exception] = None
+        self._failure: Exception | None = None
         self._may_have_lost_values = False
-        self._missed_bucket: Optional[int] = None
-        self.refused_at_bytes: Optional[int] = None
+        self._missed_bucket: int | None = None
+        self.refused_at_bytes: int | None = None
         """The free bytes before this request, if the quota has refused one of its rows."""
 
     @_noting_failure
-    def get(self, key: bytes) -> Optional[bytes]:
+    def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
         return self._table.get(self._checked_key(key))
 
@@ -99,7 +100,7 @@ class Rows:
         if freed is not None:
             self._write(key, None, -freed)
 
-    def scan(self, start: bytes = b"", end: Optional[bytes] = None) -> Iterator[Row]:
+    def scan(self, start: bytes = b"", end: bytes | None = None) -> Iterator[Row]:
         """Yield the keys and values of a range in order. Each step sees the changes that were made before it."""
         start, end = self._checked_range(start, end)
         count, has_more = _FIRST_BATCH_ROWS, True
@@ -114,12 +115,12 @@ class Rows:
                     break
 
     @_noting_failure
-    def count(self, start: bytes, end: Optional[bytes]) -> int:
+    def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of keys in a range. This is faster than a scan, but its time also grows with them."""
         return self._table.count(*self._checked_range(start, end))
 
     @_noting_failure
-    def delete_range(self, start: bytes, end: Optional[bytes]) -> None:
+    def delete_range(self, start: bytes, end: bytes | None) -> None:
         """Delete a range. The update contains only its bounds."""
         bounds = self._checked_range(start, end)
         freed = list(self._bytes_by_bucket(*bounds))
@@ -140,7 +141,7 @@ class Rows:
         self._quota_bytes = self._former_quota_bytes
         self._change_count += 1
 
-    def usage(self) -> Tuple[int, int]:
+    def usage(self) -> tuple[int, int]:
         """Return the used bytes, which may exceed the quota, and the quota. This touches all buckets."""
         self._checked_range(b"", None)
         return self._used_before() + sum(self._growth.values()), self._quota_bytes
@@ -174,7 +175,7 @@ class Rows:
             self._new_quota(used) if self._buckets == ALL_BUCKETS else None,
         )
 
-    def _new_quota(self, used: List[Tuple[int, int]]) -> Optional[Quota]:
+    def _new_quota(self, used: list[tuple[int, int]]) -> Quota | None:
         """Return new shares if a growing bucket has exceeded its share, or if the total has changed; see `quota`."""
         exhausted = [bucket for bucket, size in used if size > self._quota.shares[bucket] and self._growth[bucket] > 0]
         if not exhausted and self._quota_bytes == self._quota.total_bytes:
@@ -190,7 +191,7 @@ class Rows:
             growth_bytes = sum(self._growth.values()) + added_bytes
             if growth_bytes > 0 and self._used_before() + growth_bytes > self._quota_bytes:
                 self.refused_at_bytes = self._former_quota_bytes - self._used_before()
-                raise StoreFull("the store has reached its quota of %d bytes" % self._quota_bytes)
+                raise StoreFull(f"the store has reached its quota of {self._quota_bytes} bytes")
 
     def _miss(self, bucket: int) -> OutsideLabel:
         if self._missed_bucket is None:
@@ -205,7 +206,7 @@ class Rows:
     def _used(self, bucket: int) -> int:
         return self._table.bucket_bytes(bucket) + self._growth.get(bucket, 0)
 
-    def _bytes_by_bucket(self, start: bytes, end: Optional[bytes]) -> Iterator[Tuple[int, int]]:
+    def _bytes_by_bucket(self, start: bytes, end: bytes | None) -> Iterator[tuple[int, int]]:
         """Yield the bucket and the used bytes for each first byte that the keys of a range have."""
         while True:
             found, _ = self._batch(start, end, 1)
@@ -220,7 +221,7 @@ class Rows:
             yield key_bucket(key), self._table.range_bytes(key, start)
 
     @_noting_failure
-    def _batch(self, start: bytes, end: Optional[bytes], count: int) -> Tuple[List[Row], bool]:
+    def _batch(self, start: bytes, end: bytes | None, count: int) -> tuple[list[Row], bool]:
         """Return up to `count` rows from the beginning of a range, and whether more may follow."""
         rows, size = [], 0
         with closing(self._table.scan(start, end)) as found:
@@ -231,7 +232,7 @@ class Rows:
                     return rows, True
         return rows, False
 
-    def _write(self, key: bytes, value: Optional[bytes], added_bytes: int) -> None:
+    def _write(self, key: bytes, value: bytes | None, added_bytes: int) -> None:
         self._table.write(key, value)
         self._values[key] = value
         self._count_change(key_bucket(key), added_bytes)
@@ -246,7 +247,7 @@ class Rows:
             raise self._miss(key_bucket(key))
         return key
 
-    def _checked_range(self, start: bytes, end: Optional[bytes]) -> Pair:
+    def _checked_range(self, start: bytes, end: bytes | None) -> Pair:
         """Return the bounds as bytes. Raise `OutsideLabel` if the range reaches a bucket that the label lacks."""
         start, end = _as_bytes(start), None if end is None else _as_bytes(end)
         if self._buckets != ALL_BUCKETS:
@@ -261,7 +262,7 @@ class Rows:
 def checked_quota(quota_bytes: int) -> int:
     """Return `quota_bytes`, or raise `ValueError`."""
     if not isinstance(quota_bytes, int) or not 1 <= quota_bytes <= QUOTA_BYTES_MAX:
-        raise ValueError("the quota is %r; set it to a number of bytes from 1 to %d" % (quota_bytes, QUOTA_BYTES_MAX))
+        raise ValueError(f"the quota is {quota_bytes!r}; set it to a number of bytes from 1 to {QUOTA_BYTES_MAX}")
     return quota_bytes
 
 

@@ -17,9 +17,10 @@ import re
 import sqlite3
 import struct
 import zlib
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Callable, Dict, Generator, Iterable, NamedTuple, Optional, Sequence, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
 from exec_wrapper.records.encoding import ROW_OVERHEAD_BYTES, Row, Update, decode_update, key_bucket, row_bytes
@@ -58,8 +59,8 @@ _FREED_BYTES = 64 << 10
 """How much garbage a change frees beyond what it has written."""
 _DIRECT_ROWS_MAX = 64
 """A range of up to this many rows is freed at once."""
-_HEAD = struct.Struct(">QQ%dq" % (2 * BUCKET_COUNT))
-_FILE_NAME = re.compile(r"records-(\d+)\.db(-wal|-shm|%s)?" % re.escape(REDO_SUFFIX))
+_HEAD = struct.Struct(">QQ%sq" % (2 * BUCKET_COUNT))
+_FILE_NAME = re.compile(rf"records-(\d+)\.db(-wal|-shm|{re.escape(REDO_SUFFIX)})?")
 _UNFINISHED = "records.new"
 
 
@@ -80,13 +81,13 @@ class Head(NamedTuple):
 class Table:
     """The rows of one store. Begin each change or read with `roll_back`, and end a change with `keep` or `commit`."""
 
-    def __init__(self, directory: Path, open_database: Optional[Callable[[Path], sqlite3.Connection]] = None) -> None:
+    def __init__(self, directory: Path, open_database: Callable[[Path], sqlite3.Connection] | None = None) -> None:
         """Open the newest file in `directory`, or an empty one, commit its redo file, and delete the older ones."""
         directory.mkdir(parents=True, exist_ok=True)
         if not _newest_number(directory):
             write_table(directory, (), 1, 0)
             sync_directory(directory.parent)
-        self.path = directory / ("records-%d.db" % _newest_number(directory))
+        self.path = directory / (f"records-{_newest_number(directory)}.db")
         self._database = (open_database or connect)(self.path)
         self._database.executescript(_SETTINGS)
         self._execute = self._database.cursor().execute
@@ -99,7 +100,7 @@ class Table:
         self._is_changed = False
         """Whether the transaction may differ from the state, because a change has begun and not ended."""
         self._may_have_garbage, self._written_bytes = True, 0
-        self._entries: Dict[bytes, Optional[Tuple[int, int]]] = {}
+        self._entries: dict[bytes, tuple[int, int] | None] = {}
         """The id and the size of keys that this change has looked up; None for a missing key."""
         self._redo = RedoFile(self.path)
         try:
@@ -126,31 +127,31 @@ class Table:
         """Return the used bytes of all buckets before this change."""
         return self.head.used_bytes
 
-    def get(self, key: bytes) -> Optional[bytes]:
+    def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`."""
         found = self._execute(_GET, (key,)).fetchone()
         self._remember(key, found and found[:2])
         return found[2] if found else None
 
-    def scan(self, start: bytes, end: Optional[bytes]) -> Generator[Row, None, None]:
+    def scan(self, start: bytes, end: bytes | None) -> Generator[Row, None, None]:
         """Yield the rows of a range. Close the generator before any change."""
         with closing(select_rows(self._database, start, end)) as found:
             yield from found
 
-    def key_bytes(self, key: bytes) -> Optional[int]:
+    def key_bytes(self, key: bytes) -> int | None:
         """Return what a row counts towards the quota, or None if it does not exist."""
         entry = self._entry(key)
         return None if entry is None else entry[1]
 
-    def count(self, start: bytes, end: Optional[bytes]) -> int:
+    def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of rows in a range."""
         return int(self._on_range("SELECT count(*) FROM keys%s", start, end).fetchall()[0][0])
 
-    def range_bytes(self, start: bytes, end: Optional[bytes]) -> int:
+    def range_bytes(self, start: bytes, end: bytes | None) -> int:
         """Return what a range counts towards the quota."""
         return self._on_range("SELECT sum(size) FROM keys%s", start, end).fetchall()[0][0] or 0
 
-    def write(self, key: bytes, value: Optional[bytes]) -> None:
+    def write(self, key: bytes, value: bytes | None) -> None:
         """Set the value of `key`. None deletes the row."""
         entry, execute = self._entry(key), self._execute
         del self._entries[key]
@@ -171,7 +172,7 @@ class Table:
         if size != entry[1]:
             execute("UPDATE keys SET size = ? WHERE key = ?", (size, key))
 
-    def delete_range(self, start: bytes, end: Optional[bytes]) -> None:
+    def delete_range(self, start: bytes, end: bytes | None) -> None:
         """Delete the rows of a range."""
         self._is_changed = True
         self._entries.clear()
@@ -193,7 +194,7 @@ class Table:
         self._redo.append(self.head.cursor, cursor, update)
         self.head, self._is_changed = head, False
 
-    def commit(self, cursor: int, used: Iterable[Tuple[int, int]] = (), quota: Optional[Quota] = None) -> None:
+    def commit(self, cursor: int, used: Iterable[tuple[int, int]] = (), quota: Quota | None = None) -> None:
         """Commit all changes with the cursor and the new used bytes of buckets. They are durable after `sync`."""
         head, self._is_synced = self._prepare_end(cursor, used, quota), False
         _write_head(self._database, head)
@@ -202,8 +203,8 @@ class Table:
 
     def apply(self, updates: Iterable[bytes], cursor: int) -> None:
         """Commit updates, or raise `ValueError`. Between deletions of ranges, each key is written only once."""
-        values: Dict[bytes, Optional[bytes]] = {}
-        used: Dict[int, int] = {}
+        values: dict[bytes, bytes | None] = {}
+        used: dict[int, int] = {}
         quota = None
         for change in map(decode_update, updates):
             for bounds in change.ranges:
@@ -251,7 +252,7 @@ class Table:
             self.apply((update for _, update in entries), entries[-1][0])
         self._redo.erase()
 
-    def _prepare_end(self, cursor: int, used: Iterable[Tuple[int, int]], quota: Optional[Quota]) -> Head:
+    def _prepare_end(self, cursor: int, used: Iterable[tuple[int, int]], quota: Quota | None) -> Head:
         """Free some garbage, and return the head that follows this change."""
         self._is_changed = True
         self._may_have_garbage = self._may_have_garbage and self._free_garbage(self._written_bytes + _FREED_BYTES)
@@ -261,22 +262,22 @@ class Table:
             all_used[bucket] = used_bytes
         return Head(cursor, all_used, quota or self.head.quota)
 
-    def _write_all(self, values: Dict[bytes, Optional[bytes]]) -> None:
+    def _write_all(self, values: dict[bytes, bytes | None]) -> None:
         for key, value in values.items():
             self.write(key, value)
         values.clear()
 
-    def _entry(self, key: bytes) -> Optional[Tuple[int, int]]:
+    def _entry(self, key: bytes) -> tuple[int, int] | None:
         if key not in self._entries:
             self._remember(key, self._execute("SELECT id, size FROM keys WHERE key = ?", (key,)).fetchone())
         return self._entries[key]
 
-    def _remember(self, key: bytes, entry: Optional[Tuple[int, int]]) -> None:
+    def _remember(self, key: bytes, entry: tuple[int, int] | None) -> None:
         if len(self._entries) == BATCH_ROWS_MAX:
             self._entries.clear()
         self._entries[key] = entry
 
-    def _on_range(self, statement: str, start: bytes, end: Optional[bytes]) -> sqlite3.Cursor:
+    def _on_range(self, statement: str, start: bytes, end: bytes | None) -> sqlite3.Cursor:
         condition, bounds = within(start, end)
         return self._database.execute(statement % condition, bounds)
 
@@ -294,7 +295,7 @@ class Table:
 
 
 def write_table(
-    directory: Path, rows: Iterable[Row], cursor: int, quota_bytes: int, shares: Tuple[int, ...] = ZEROS
+    directory: Path, rows: Iterable[Row], cursor: int, quota_bytes: int, shares: tuple[int, ...] = ZEROS
 ) -> None:
     """Write and sync the file that the next `Table` opens. If reading `rows` fails, nothing has changed."""
     path, used = directory / _UNFINISHED, list(ZEROS)
@@ -307,7 +308,7 @@ def write_table(
                 _insert(database.execute, key, value, size)
                 used[key_bucket(key)] += size
             _write_head(database, Head(cursor, used, Quota(quota_bytes, shares)))
-        path.rename(directory / ("records-%d.db" % (_newest_number(directory) + 1)))
+        path.rename(directory / ("records-%s.db" % (_newest_number(directory) + 1)))
     finally:
         path.unlink(missing_ok=True)
 
@@ -326,19 +327,19 @@ def read_head(database: sqlite3.Connection, path: Path) -> Head:
     """Return the committed head, or raise `Damage`."""
     found = database.execute("SELECT checksum, value FROM head WHERE rowid = 1 AND typeof(value) = 'blob'").fetchall()
     if not found or found[0][0] != checksum(b"", found[0][1]):
-        raise Damage("the cursor in %s is damaged" % path)
+        raise Damage(f"the cursor in {path} is damaged")
     cursor, quota_bytes, *numbers = _HEAD.unpack(found[0][1])
     return Head(cursor, numbers[BUCKET_COUNT:], Quota(quota_bytes, tuple(numbers[:BUCKET_COUNT])))
 
 
-def select_rows(database: sqlite3.Connection, start: bytes = b"", end: Optional[bytes] = None) -> sqlite3.Cursor:
+def select_rows(database: sqlite3.Connection, start: bytes = b"", end: bytes | None = None) -> sqlite3.Cursor:
     """Start to read the keys and values of a range, in order."""
     condition, bounds = within(start, end)
-    query = "SELECT key, value FROM %s%s ORDER BY key" % (LIVE_ROWS, condition)  # noqa: S608 - constants
+    query = f"SELECT key, value FROM {LIVE_ROWS}{condition} ORDER BY key"  # noqa: S608 - constants
     return database.execute(query, bounds)
 
 
-def within(start: bytes, end: Optional[bytes]) -> Tuple[str, Tuple[bytes, ...]]:
+def within(start: bytes, end: bytes | None) -> tuple[str, tuple[bytes, ...]]:
     """Return the clause that selects a range, and its parameters."""
     return (" WHERE key >= ?", (start,)) if end is None else (" WHERE key >= ? AND key < ?", (start, end))
 

@@ -5,8 +5,8 @@ import fcntl
 import mmap
 import os
 import zlib
+from collections.abc import Generator
 from pathlib import Path
-from typing import Generator, Optional, Union
 
 from exec_wrapper.scrub.steps import DISK_ERRORS, Damage
 
@@ -15,7 +15,7 @@ _ALIGNMENT = 4096
 _NO_FILE = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENXIO, errno.ESPIPE)
 
 
-def read_disk(path: Union[Path, str, bytes], offset: int, size: int) -> Optional[bytes]:
+def read_disk(path: Path | str | bytes, offset: int, size: int) -> bytes | None:
     """Return `size` bytes, or fewer at the end of the file, or None if there is no such file.
 
     `offset` is a multiple of 4096. The kernel first writes any changes to this range that it has cached.
@@ -32,7 +32,7 @@ def read_disk(path: Union[Path, str, bytes], offset: int, size: int) -> Optional
             os.close(descriptor)
     except OSError as error:
         if error.errno in DISK_ERRORS:
-            raise Damage("cannot read %a at byte %d: %s" % (os.fsdecode(path), offset, error.strerror)) from error
+            raise Damage(f"cannot read {os.fsdecode(path)!a} at byte {offset}: {error.strerror}") from error
         if error.errno in _NO_FILE:
             return None
         raise
@@ -79,7 +79,7 @@ class DiskReader:
     def require(self, is_intact: bool) -> None:
         """Raise `Damage` unless the bytes so far are intact."""
         if not is_intact:
-            raise Damage("%s is damaged near or before byte %d" % (self._path, self.offset))
+            raise Damage(f"{self._path} is damaged near or before byte {self.offset}")
 
     def _piece(self, count: int) -> Generator[int, None, memoryview]:
         self.require(self.offset + count <= self._size)
@@ -87,7 +87,7 @@ class DiskReader:
             wanted = min(CHUNK_BYTES, self._size - self.offset)
             self._chunk = memoryview(read_disk(self._path, self.offset, wanted) or b"")
             if len(self._chunk) < wanted:
-                raise Damage("%s is missing or truncated" % self._path)
+                raise Damage(f"{self._path} is missing or truncated")
             yield wanted
         piece, self._chunk = self._chunk[:count], self._chunk[count:]
         self.offset += len(piece)

@@ -1,8 +1,9 @@
 """Verifies the pages of MariaDB's InnoDB tablespaces. In the format `full_crc32`, each ends with its CRC-32C."""
 
+from collections.abc import Iterable
 from functools import partial, reduce
 from pathlib import Path
-from typing import Iterable, NamedTuple, Optional
+from typing import NamedTuple
 
 from exec_wrapper.scrub.disk import CHUNK_BYTES, read_disk
 from exec_wrapper.scrub.pages import Pages, check_pages, used_pages
@@ -33,7 +34,7 @@ def check_innodb_pages(directory: Path, layout: Layout = DEFAULT_LAYOUT) -> Chec
     first, *others = (file.partition(":")[0] for file in layout.data_file_path.split(";") if file)
     system = directory / (layout.data_home_dir + "/" + first if layout.data_home_dir else first)
     if not system.exists():
-        raise Damage("%s is missing" % system)
+        raise Damage(f"{system} is missing")
     if others:
         yield Uncovered("only the first file of InnoDB's system tablespace was checked")
     undo_logs = (directory / layout.undo_directory).glob("undo[0-9][0-9][0-9]")
@@ -41,16 +42,16 @@ def check_innodb_pages(directory: Path, layout: Layout = DEFAULT_LAYOUT) -> Chec
         # The header counts the pages of all files, and may be written long after a tablespace has shrunk.
         is_sized = not others and "autoshrink" not in layout.data_file_path if path == system else path.suffix == ".ibd"
         find_loss = partial(_find_loss, path, may_be_new=path != system, is_sized=is_sized)
-        yield from confirm(find_loss, "%s has lost its header or its end" % path)
+        yield from confirm(find_loss, f"{path} has lost its header or its end")
         if _page_bytes(path):
             yield from check_pages(path, partial(_find_invalid, system))
         elif any(read_disk(path, 0, _FLAGS.stop) or b""):
             yield Uncovered("the pages of compressed InnoDB tables were not checked")
         elif (read_disk(path, 0, CHUNK_BYTES) or b"").strip(b"\0"):  # Otherwise it is new, and still in the redo log.
-            yield Uncovered("%s has no header, so its pages were not checked" % path)
+            yield Uncovered(f"{path} has no header, so its pages were not checked")
 
 
-def _find_loss(path: Path, may_be_new: bool, is_sized: bool) -> Optional[bytes]:
+def _find_loss(path: Path, may_be_new: bool, is_sized: bool) -> bytes | None:
     """Return the first bytes of a file as evidence if they are no header, or count more pages than the file has.
 
     With `may_be_new`, zeros in place of the header are no loss. The count is checked only if `is_sized`.
@@ -64,7 +65,7 @@ def _find_loss(path: Path, may_be_new: bool, is_sized: bool) -> Optional[bytes]:
     return None
 
 
-def _page_bytes(path: Path) -> Optional[int]:
+def _page_bytes(path: Path) -> int | None:
     """Return the page size of a `full_crc32` tablespace, or None for another format.
 
     Unknown flags may be damaged ones. That is the case if the first page is valid with known flags in their place.

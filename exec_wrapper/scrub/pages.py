@@ -1,15 +1,15 @@
 """Checks a file of pages while its database server runs. The servers' own tools for this need them stopped."""
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Callable, Dict
 
 from exec_wrapper.scrub.disk import read_disk
 from exec_wrapper.scrub.steps import Check, confirm
 
 _BATCH_BYTES = 512 << 10
 
-Pages = Dict[int, bytes]
+Pages = dict[int, bytes]
 """By their offset in the file."""
 FindInvalid = Callable[[Path, int, bytes], Pages]
 """Returns the invalid pages among the bytes of a file from an offset on."""
@@ -29,7 +29,7 @@ def check_pages(path: Path, find_invalid: FindInvalid) -> Check:
     for start in range(0, size, _BATCH_BYTES):
         data = read_disk(path, start, _BATCH_BYTES) or b""
         for offset, page in find_invalid(path, start, data).items():
-            message = "the page at byte %d of %s has a wrong checksum" % (offset, path)
+            message = f"the page at byte {offset} of {path} has a wrong checksum"
             yield from confirm(partial(read_again, offset, len(page)), message)
         yield len(data)
 

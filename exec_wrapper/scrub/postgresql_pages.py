@@ -8,7 +8,6 @@ import struct
 from functools import reduce
 from operator import xor
 from pathlib import Path
-from typing import List
 
 from exec_wrapper.scrub.disk import read_disk
 from exec_wrapper.scrub.pages import Pages, check_pages, used_pages
@@ -35,7 +34,7 @@ def check_postgresql_pages(directory: Path) -> Check:
     """Check a data directory."""
     shared = _relations(directory / "global")
     if not shared:
-        raise Damage("the catalogs in %s are missing" % directory)
+        raise Damage(f"the catalogs in {directory} are missing")
     # A checksum is never 0, and that field is always 0 in a database without checksums.
     if not any(any((read_disk(path, 0, 10) or b"")[8:]) for path in shared):
         yield Uncovered("PostgreSQL was initialized without data checksums; build the image again")
@@ -45,7 +44,7 @@ def check_postgresql_pages(directory: Path) -> Check:
             yield from check_pages(path, _find_invalid)
 
 
-def _relations(directory: Path) -> List[Path]:
+def _relations(directory: Path) -> list[Path]:
     return [path for path in directory.glob("*") if _RELATION.fullmatch(path.name)]
 
 
@@ -59,7 +58,7 @@ def _find_invalid(path: Path, offset: int, data: bytes) -> Pages:
     }
 
 
-def _hashes(pages: List[bytes]) -> List[int]:
+def _hashes(pages: list[bytes]) -> list[int]:
     """Return the hash of each page: the XOR of 32 sums, each over one column of words and two more zeros.
 
     A loop over words would be too slow. The sums of all pages are therefore fields of two long integers, one for the

@@ -7,7 +7,8 @@ holds no descriptor, lock or transaction there, because the manager may never as
 import errno
 import logging
 import time
-from typing import Callable, Dict, Generator, Iterator, NamedTuple, Optional, Union
+from collections.abc import Callable, Generator, Iterator
+from typing import NamedTuple
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED, SCRUB_RUNNING, ScrubReport
@@ -49,10 +50,10 @@ class Uncovered(NamedTuple):
 class Query(NamedTuple):
     """Work on a store's own connection. It runs only while no read executes and no snapshot streams."""
 
-    run: Callable[[], Optional[Uncovered]]
+    run: Callable[[], Uncovered | None]
 
 
-Step = Union[int, Wait, Uncovered, Query]
+Step = int | Wait | Uncovered | Query
 """A number counts the bytes that were just read."""
 Check = Iterator[Step]
 BUSY = Uncovered("some indexes were in use, and were not compared with their tables")
@@ -65,8 +66,8 @@ class Scrubber:
         """`check_disk` is first called by `step`."""
         self._check = _lazily(check_disk)
         self._clock = clock
-        self._query: Optional[Query] = None
-        self._uncovered: Dict[str, None] = {}
+        self._query: Query | None = None
+        self._uncovered: dict[str, None] = {}
         self._failure = ""
         self._checked_bytes = 0
         self._resume_s = self._idle_s = clock()
@@ -85,9 +86,9 @@ class Scrubber:
         except Damage as damage:
             _logger.error("the disk is damaged: %s", damage)
             self._end(SCRUB_DAMAGED, str(damage))
-        except Exception as error:  # noqa: BLE001 - a defect of a check would otherwise stop every replica
+        except Exception as error:
             _logger.exception("the check of the disk has failed")
-            self._end(SCRUB_FAILED, "%s: %s" % (type(error).__name__, error))
+            self._end(SCRUB_FAILED, f"{type(error).__name__}: {error}")
         else:
             pause_ms = int((self._clock() - start_s) * PAUSE_PER_WORK * 1000)
             pause_ms = max(PAUSE_MS_MIN, min(pause_ms, PAUSE_MS_MAX))
@@ -100,7 +101,7 @@ class Scrubber:
             self._idle_s = now_s
         if now_s < self._resume_s:
             return False
-        step: Optional[Step] = self._query or next(self._check)
+        step: Step | None = self._query or next(self._check)
         self._query = None
         if isinstance(step, Query):
             if not is_idle and now_s - self._idle_s < BUSY_S_MAX:
@@ -156,5 +157,5 @@ def _lazily(check_disk: Callable[[], Check]) -> Check:
         yield from check_disk()
     except OSError as error:
         if error.errno in DISK_ERRORS:  # A directory or an inode can be damaged too.
-            raise Damage("the file system is damaged: %s" % error) from error
+            raise Damage(f"the file system is damaged: {error}") from error
         raise

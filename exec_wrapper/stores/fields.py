@@ -1,7 +1,7 @@
 """Length-prefixed byte strings: the encoding that updates and states are built from."""
 
 import struct
-from typing import Iterable, Iterator, List
+from collections.abc import Iterable, Iterator
 
 from exec_wrapper.stores.store import StoreError
 
@@ -16,7 +16,7 @@ def pack_fields(fields: Iterable[bytes]) -> bytes:
     return b"".join(pieces)
 
 
-def unpack_fields(data: bytes) -> List[bytes]:
+def unpack_fields(data: bytes) -> list[bytes]:
     """Reverse `pack_fields`.
 
     Raises:

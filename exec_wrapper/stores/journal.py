@@ -12,9 +12,10 @@ A new snapshot is written under another name and renamed when it is complete and
 import os
 import struct
 import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple, Union
+from typing import NamedTuple
 
 from exec_wrapper.scrub.disk import DiskReader
 from exec_wrapper.scrub.steps import Check
@@ -102,7 +103,7 @@ class Journal:
         with _reporting("read", self._path):
             frame = os.pread(self._descriptor, size, commit_end.offset - size)
         if len(frame) != size or not frame.startswith(head):
-            raise JournalError("%s lacks the expected commit before byte %d" % (self._path, commit_end.offset))
+            raise JournalError(f"{self._path} lacks the expected commit before byte {commit_end.offset}")
         self.cursor, self.snapshot_end, self._end = _NUMBER.unpack_from(frame, len(head))[0], snapshot_end, commit_end
 
     def _find_end(self) -> None:
@@ -112,13 +113,13 @@ class Journal:
         while frame := self._read_frame(position, size):  # Stop at the first invalid frame.
             kind, payload, position = frame
             if kind == _HEAD and not payload.startswith(_MAGIC):
-                raise JournalError("%s was written by a later release of SPARE" % self._path)
+                raise JournalError(f"{self._path} was written by a later release of SPARE")
             if kind == _COMMIT:
                 self.cursor, self._end = _NUMBER.unpack(payload)[0], position
                 if self.snapshot_end == START:
                     self.snapshot_end = position
         if self._end == START:
-            raise JournalError("the snapshot in %s is damaged; the replica must be replaced" % self._path)
+            raise JournalError(f"the snapshot in {self._path} is damaged; the replica must be replaced")
         # If only the process crashed, the last COMMIT or the rename may exist only in the page cache.
         with _reporting("sync", self._path):
             os.fsync(self._descriptor)
@@ -173,14 +174,14 @@ class Journal:
             yield from (item for _, item in items if isinstance(item, SequencedUpdate))
 
     def scan(
-        self, start: Position, end: Optional[Position] = None
-    ) -> Iterator[Tuple[Span, Union[bytes, SequencedUpdate, int]]]:
+        self, start: Position, end: Position | None = None
+    ) -> Iterator[tuple[Span, bytes | SequencedUpdate | int]]:
         """Yield each field, each update and the cursor of each COMMIT, with the span of its frame."""
         end = end or self._end
         while start.offset < end.offset:
             frame = self._read_frame(start, end.offset)
             if frame is None or (frame[2].offset == end.offset and frame[2] != end):
-                raise JournalError("%s is damaged at byte %d" % (self._path, start.offset))
+                raise JournalError(f"{self._path} is damaged at byte {start.offset}")
             kind, payload, following = frame
             span, start = Span(start, following), following
             if kind == _FIELD:
@@ -210,7 +211,7 @@ class Journal:
         with suppress(OSError):
             self._path.unlink()
 
-    def _write(self, frames: Iterable[Tuple[bytes, bytes]]) -> Position:
+    def _write(self, frames: Iterable[tuple[bytes, bytes]]) -> Position:
         offset, checksum = self._end
         buffer = bytearray()
         for kind, payload in frames:
@@ -228,7 +229,7 @@ class Journal:
             write_all(self._descriptor, memoryview(buffer), offset)
         return offset + len(buffer)
 
-    def _read_frame(self, start: Position, size: int) -> Optional[Tuple[bytes, bytes, Position]]:
+    def _read_frame(self, start: Position, size: int) -> tuple[bytes, bytes, Position] | None:
         offset = start.offset + _FRAME_HEAD_BYTES
         if offset > size:
             return None
@@ -284,4 +285,4 @@ def _reporting(action: str, path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise JournalError("cannot %s %s: %s" % (action, path, error.strerror)) from error
+        raise JournalError(f"cannot {action} {path}: {error.strerror}") from error

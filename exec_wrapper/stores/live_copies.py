@@ -20,10 +20,10 @@ import os
 import shutil
 import stat
 import struct
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, Mapping, Optional, Set
 from urllib.parse import quote
 
 from exec_wrapper.stores.files.selection import Exclusions
@@ -61,7 +61,7 @@ class LiveCopies:
             if directories and (state_directory / CURSOR_FILE).exists():
                 self.cursor = decode_cursor((state_directory / CURSOR_FILE).read_bytes())
             self._kept = {name for name in directories if kept_directory(state_directory, name).exists()}
-        self._marked: Set[str] = set()
+        self._marked: set[str] = set()
 
     @property
     def has_kept(self) -> bool:
@@ -72,7 +72,7 @@ class LiveCopies:
         """Whether emptying the store now could destroy the last copy of a change."""
         return self.cursor > 0 and name not in self._kept and name in self.directories
 
-    def keep(self, name: str, exclusions: Optional[Exclusions] = None) -> None:
+    def keep(self, name: str, exclusions: Exclusions | None = None) -> None:
         """Keep a store's directory, unless an earlier copy is still kept. No process may be writing to it."""
         if not self.is_exposed(name):
             return
@@ -148,10 +148,10 @@ class LiveCopies:
             yield
         except OSError as error:
             place = error.filename or self._state_directory
-            raise JournalError("cannot keep a copy of the stores: %s: %s" % (place, error.strerror)) from error
+            raise JournalError(f"cannot keep a copy of the stores: {place}: {error.strerror}") from error
 
 
-def _link_tree(source: Path, target: Path, exclusions: Optional[Exclusions]) -> None:
+def _link_tree(source: Path, target: Path, exclusions: Exclusions | None) -> None:
     """Give every file below `source` a second name below `target`. Sockets, pipes and devices are left out."""
     pairs = [(source, target)]
     for old_directory, new_directory in pairs:

@@ -7,8 +7,8 @@ and its `migrate` commands, tells the two cases apart.
 
 import hashlib
 import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Iterator, List, Tuple
 
 from exec_wrapper.protocol.description import Container
 from exec_wrapper.protocol.image_interface import CONTAINER_DIGEST_PATH
@@ -50,7 +50,7 @@ class MigrationMark:
     def apply(self, update: bytes) -> None:
         """See `Store`. The update of a group may have an empty entry for any store."""
         if update:
-            raise StoreError("no request can change the store %s" % NAME)
+            raise StoreError(f"no request can change the store {NAME}")
 
     def snapshot_records(self) -> Iterator[bytes]:
         return filter(None, [self._mark])
@@ -58,10 +58,10 @@ class MigrationMark:
     def take_state(self, records: Iterator[bytes]) -> None:
         self._mark = b"".join(records)
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         return []
 
-    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[tuple[str, bytes]]:
         return (("mark", record) for record in records)
 
     def dump(self, path: Path) -> None:

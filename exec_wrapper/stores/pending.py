@@ -5,9 +5,10 @@ The data is in an unnamed file that is never synced, so the kernel decides how m
 
 import os
 import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import FrozenSet, Iterator, List, NamedTuple
+from typing import NamedTuple
 
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.journal import write_all
@@ -21,7 +22,7 @@ class PendingChange(NamedTuple):
     """One request's change. The undo data follows the update in the file."""
 
     sequence: int
-    without_undo: FrozenSet[str]
+    without_undo: frozenset[str]
     """The stores in which this change can be reverted only by a rebuild."""
     offset: int
     update_bytes: int
@@ -35,16 +36,16 @@ class PendingChanges:
         """The file is on the file system of `directory`."""
         self._directory = directory
         self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115 - closed by `close`
-        self._changes: List[PendingChange] = []
+        self._changes: list[PendingChange] = []
         self._end = 0
 
-    def add(self, sequence: int, update: bytes, undo: bytes, without_undo: FrozenSet[str]) -> None:
+    def add(self, sequence: int, update: bytes, undo: bytes, without_undo: frozenset[str]) -> None:
         """Append a change."""
         try:
             write_all(self._file.fileno(), memoryview(update), self._end)
             write_all(self._file.fileno(), memoryview(undo), self._end + len(update))
         except OSError as error:
-            raise StoreError("cannot write a pending update in %s: %s" % (self._directory, error.strerror)) from error
+            raise StoreError(f"cannot write a pending update in {self._directory}: {error.strerror}") from error
         self._changes.append(PendingChange(sequence, without_undo, self._end, len(update), len(undo)))
         self._end += len(update) + len(undo)
 
@@ -54,7 +55,7 @@ class PendingChanges:
             if start <= change.sequence < end:
                 yield SequencedUpdate(change.sequence, self._read(change.offset, change.update_bytes))
 
-    def since(self, cursor: int) -> List[PendingChange]:
+    def since(self, cursor: int) -> list[PendingChange]:
         """Return the changes from `cursor` on."""
         return [change for change in self._changes if change.sequence >= cursor]
 
@@ -91,4 +92,4 @@ class PendingChanges:
         try:
             return os.pread(self._file.fileno(), size, offset)
         except OSError as error:
-            raise StoreError("cannot read a pending update in %s: %s" % (self._directory, error.strerror)) from error
+            raise StoreError(f"cannot read a pending update in {self._directory}: {error.strerror}") from error

@@ -9,8 +9,9 @@ The file is only a shortcut. If it is missing, is damaged or belongs to another 
 
 import json
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Dict, List, NamedTuple, Optional, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.journal import START, Journal, Position, Span, replace_file
@@ -25,7 +26,7 @@ class Marks(NamedTuple):
     """The marks of the databases that can resume."""
 
     cursor: int
-    by_store: Dict[str, str]
+    by_store: dict[str, str]
 
 
 class ResumePoint(NamedTuple):
@@ -35,11 +36,11 @@ class ResumePoint(NamedTuple):
     snapshot_end: Position
     tail: Position
     """The end of the journal's last commit at or below the cursor of the marks. A start reads all that follows."""
-    spans: List[Span]
+    spans: list[Span]
     """What the stores without a mark need of the journal before `tail`."""
 
 
-def locate(marks: Marks, journal: Journal, names: Sequence[str], previous: Optional[ResumePoint]) -> ResumePoint:
+def locate(marks: Marks, journal: Journal, names: Sequence[str], previous: ResumePoint | None) -> ResumePoint:
     """Return the resume point for `marks`. Only what follows the `previous` point of the same journal is read."""
     tail, spans = START, []
     if previous is not None and previous.marks.by_store.keys() == marks.by_store.keys():
@@ -62,7 +63,7 @@ def locate(marks: Marks, journal: Journal, names: Sequence[str], previous: Optio
     return ResumePoint(marks, journal.snapshot_end, tail, spans)
 
 
-def _add(spans: List[Span], span: Span) -> None:
+def _add(spans: list[Span], span: Span) -> None:
     if spans and span.start.offset - spans[-1].end.offset < _GAP_BYTES_MIN:
         span = Span(spans.pop().start, span.end)
     spans.append(span)
@@ -74,7 +75,7 @@ def write_point(directory: Path, point: ResumePoint) -> None:
     replace_file(directory / RESUME_FILE, b"%d %s" % (zlib.crc32(text), text))
 
 
-def read_point(directory: Path) -> Optional[ResumePoint]:
+def read_point(directory: Path) -> ResumePoint | None:
     """Return None if the file is missing or damaged."""
     try:
         checksum, _, text = (directory / RESUME_FILE).read_bytes().partition(b" ")

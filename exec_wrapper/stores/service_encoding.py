@@ -7,8 +7,8 @@ A store with the attribute `is_optional` is left out of the state while it is em
 store by an ordinary upgrade: until the store is used, the old and the new image have equal states.
 """
 
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby, islice
-from typing import Container, Dict, FrozenSet, Iterable, Iterator, Mapping, Sequence, Tuple
 
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.store import Store, StoreError
@@ -32,7 +32,7 @@ def with_digest(update: bytes, digest: bytes, names: Sequence[str]) -> bytes:
     return pack_fields([name, digest, name, *rest])
 
 
-def split_update(update: bytes, names: Sequence[str]) -> Dict[str, bytes]:
+def split_update(update: bytes, names: Sequence[str]) -> dict[str, bytes]:
     """Reverse `join_updates` for a service with the stores `names`."""
     fields = unpack_fields(update)
     if len(fields) % 2:
@@ -40,11 +40,11 @@ def split_update(update: bytes, names: Sequence[str]) -> Dict[str, bytes]:
     updates = {fields[index].decode(errors="replace"): fields[index + 1] for index in range(0, len(fields), 2)}
     for name in updates:
         if name not in names:
-            raise StoreError("an update changes the store %r, but this service has %s" % (name[:80], list(names)))
+            raise StoreError(f"an update changes the store {name[:80]!r}, but this service has {list(names)}")
     return updates
 
 
-def optional_names(stores: Mapping[str, Store]) -> FrozenSet[str]:
+def optional_names(stores: Mapping[str, Store]) -> frozenset[str]:
     """Return the names of the stores that a state leaves out while they are empty."""
     return frozenset(name for name, store in stores.items() if getattr(store, "is_optional", False))
 
@@ -73,7 +73,7 @@ def is_record(field: bytes) -> bool:
 
 def split_state(
     fields: Iterable[bytes], names: Sequence[str], optional: Container[str] = ()
-) -> Iterator[Tuple[str, Iterator[bytes]]]:
+) -> Iterator[tuple[str, Iterator[bytes]]]:
     """Yield each store's name and records. Consume a store's records before advancing to the next store.
 
     An `optional` store that the state lacks has no records.
@@ -91,7 +91,7 @@ def checked_fields(fields: Iterable[bytes], names: Sequence[str], optional: Cont
     yield _END
 
 
-def _label(fields: Iterable[bytes], names: Sequence[str], optional: Container[str]) -> Iterator[Tuple[str, bytes]]:
+def _label(fields: Iterable[bytes], names: Sequence[str], optional: Container[str]) -> Iterator[tuple[str, bytes]]:
     """Yield each field with the name of its store, and an empty field for each optional store that is left out."""
     expected, current = sorted(names), None
     remaining = iter(fields)
@@ -102,12 +102,12 @@ def _label(fields: Iterable[bytes], names: Sequence[str], optional: Container[st
                 yield expected.pop(0), b""
             if current is None:
                 if expected:
-                    raise StoreError("the state lacks the store %r" % expected[0])
+                    raise StoreError(f"the state lacks the store {expected[0]!r}")
                 if next(remaining, None) is not None:
                     raise StoreError("the state continues after its end")
                 return
             if not expected or expected.pop(0) != current:
-                raise StoreError("the state has a store %r, but this service has %s" % (current[:80], sorted(names)))
+                raise StoreError(f"the state has a store {current[:80]!r}, but this service has {sorted(names)}")
         elif current is None or not field.startswith(_RECORD):
             raise StoreError("the state was not written by the generic adapter")
         yield current, field

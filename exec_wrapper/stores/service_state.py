@@ -18,24 +18,13 @@ The package's docstring gives the reasons.
 
 import errno
 import logging
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import (
-    Callable,
-    Collection,
-    ContextManager,
-    Dict,
-    Iterable,
-    Iterator,
-    List,
-    Mapping,
-    Optional,
     Protocol,
-    Sequence,
-    Set,
-    Tuple,
     runtime_checkable,
 )
 
@@ -117,7 +106,7 @@ class JoiningStore(Protocol):
 def changed_places(labels: Iterable[str]) -> str:
     """Return a short list of files and rows, given the labels of `ServiceState.describe_update`."""
     places = list(dict.fromkeys(label.removesuffix(" (metadata)") for label in labels))
-    return ", ".join(places[:3]) + (" and %d more" % (len(places) - 3) if len(places) > 3 else "")
+    return ", ".join(places[:3]) + (" and %s more" % (len(places) - 3) if len(places) > 3 else "")
 
 
 class ServiceState:
@@ -127,9 +116,9 @@ class ServiceState:
         self,
         directory: Path,
         stores: Sequence[Store],
-        without_writers: Callable[[], ContextManager[None]],
+        without_writers: Callable[[], AbstractContextManager[None]],
         compaction_bytes_min: int = COMPACTION_BYTES_MIN,
-        live_directories: Optional[Mapping[str, Path]] = None,
+        live_directories: Mapping[str, Path] | None = None,
     ) -> None:
         """Create the state without opening it.
 
@@ -141,26 +130,26 @@ class ServiceState:
             live_directories: where each store has its files, by name. A temporary instance needs no copy of last
                 resort, and omits this.
         """
-        self.stores: Dict[str, Store] = {store.name: store for store in sorted(stores, key=lambda store: store.name)}
+        self.stores: dict[str, Store] = {store.name: store for store in sorted(stores, key=lambda store: store.name)}
         if len(self.stores) != len(stores):
-            raise StoreError("two stores have the same name: %s" % sorted(store.name for store in stores))
+            raise StoreError(f"two stores have the same name: {sorted(store.name for store in stores)}")
         self._names = list(self.stores)
         self._optional = optional_names(self.stores)
         self._file_names = [name for name, store in self.stores.items() if not isinstance(store, DatabaseStore)]
         self._directory = directory
         self._compaction_bytes_min = compaction_bytes_min
-        self._journal: Optional[Journal] = None
-        self._next_journal: Optional[Journal] = None
+        self._journal: Journal | None = None
+        self._next_journal: Journal | None = None
         """A snapshot that includes pending changes. It replaces the journal once they are settled."""
         self._is_compaction_late = False
         """Whether a rebuild has deleted such a snapshot since the last compaction."""
-        self._pending: Optional[PendingChanges] = None
-        self._unknown: Set[str] = set(self._names)
-        self._rejected: Dict[str, Change] = {}
+        self._pending: PendingChanges | None = None
+        self._unknown: set[str] = set(self._names)
+        self._rejected: dict[str, Change] = {}
         """Changes that were read from their stores but belong to no request; `discard` undoes them."""
-        self._included: Dict[str, Change] = {}
+        self._included: dict[str, Change] = {}
         """Changes that the next `capture` adds to its update without reading them from their stores."""
-        self._gathered: Dict[str, Change] = {}
+        self._gathered: dict[str, Change] = {}
         """The changes of the databases by the members of a group, until `capture_group` or `discard`."""
         self._copies = LiveCopies(directory, live_directories or {})
         self._resumable = {
@@ -168,10 +157,10 @@ class ServiceState:
             for name, store in self.stores.items()
             if isinstance(store, ResumableStore) and name in self._copies.directories
         }
-        self._point: Optional[ResumePoint] = None
-        self._next_marks: Optional[Marks] = None
+        self._point: ResumePoint | None = None
+        self._next_marks: Marks | None = None
         """Marks that include pending changes. They become the resume point once those are settled."""
-        self._unflushed: Set[str] = set()
+        self._unflushed: set[str] = set()
         self._cursor = 0
         self._without_writers = without_writers
         self.may_compact = True
@@ -212,7 +201,7 @@ class ServiceState:
         self._read_journal(point)
         tail = self._open_journal.span_from(point.tail)
         if self._cursor < cursor:
-            raise JournalError("the journal ends before request %d" % cursor)
+            raise JournalError(f"the journal ends before request {cursor}")
         for name in marks:
             self._copies.prepare_resume(name)
         self.start_databases(partial(servers.start_databases, marks), marks)
@@ -270,7 +259,7 @@ class ServiceState:
         self._journal = self._pending = None
         self._close_stores()
 
-    def _read_journal(self, point: Optional[ResumePoint] = None) -> None:
+    def _read_journal(self, point: ResumePoint | None = None) -> None:
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             sync_directory(self._directory.parent)
@@ -281,7 +270,7 @@ class ServiceState:
                 self._cursor = self._journal.cursor
             self._pending = PendingChanges(self._directory)
         except OSError as error:
-            raise JournalError("cannot use %s: %s" % (self._directory, error.strerror)) from error
+            raise JournalError(f"cannot use {self._directory}: {error.strerror}") from error
 
     def _close_stores(self) -> None:
         for store in self.stores.values():
@@ -305,11 +294,11 @@ class ServiceState:
         try:
             self._read_changes(self._file_names if skips_databases else self._names)
         except UnsupportedChange as error:
-            raise StrayChange("a store changed between requests: a store (%s)" % error) from error
+            raise StrayChange(f"a store changed between requests: a store ({error})") from error
         if self._rejected:
             update = join_updates({name: change.update for name, change in self._rejected.items()})
             places = changed_places(label for label, _ in self.describe_update(update))
-            raise StrayChange("a store changed between requests: %s" % places)
+            raise StrayChange(f"a store changed between requests: {places}")
 
     def gather(self) -> None:
         """End one member of a group. A database must be read now, to find open transactions and rows out of order.
@@ -321,7 +310,7 @@ class ServiceState:
         for name, change in list(self._rejected.items()):
             store, earlier = self.stores[name], self._gathered.get(name, Change(b"", b""))
             if not (isinstance(store, JoiningStore) and store.can_join(change.update)):
-                raise UnsupportedChange("its change to the store %s needs an update of its own" % name)
+                raise UnsupportedChange(f"its change to the store {name} needs an update of its own")
             undo = None if change.undo is None or earlier.undo is None else change.undo + earlier.undo
             self._gathered[name] = Change(earlier.update + self._rejected.pop(name).update, undo)
 
@@ -331,7 +320,7 @@ class ServiceState:
         self._included, self._gathered, self._rejected = {**self._gathered, **self._rejected}, {}, {}
         return with_digest(self.capture(sequence, []), digest, sorted(self._names, key=self._optional.__contains__))
 
-    def capture(self, sequence: int, names: Optional[List[str]] = None) -> bytes:
+    def capture(self, sequence: int, names: list[str] | None = None) -> bytes:
         """Return the update of the request that has just ended, and move the cursor past it.
 
         With `names`, only these stores are examined. The changes of `include` are part of the update in any case.
@@ -365,7 +354,7 @@ class ServiceState:
         self._read_changes(self._names)
         return join_updates({name: change.update for name, change in self._rejected.items()})
 
-    def stray_updates(self) -> Dict[str, bytes]:
+    def stray_updates(self) -> dict[str, bytes]:
         """Return the changes for which `check_unchanged` has raised, by store. Call this before `discard`."""
         return {name: change.update for name, change in self._rejected.items()}
 
@@ -427,7 +416,7 @@ class ServiceState:
         """
         durable_cursor = self._open_journal.cursor
         if not durable_cursor <= cursor <= self._cursor:
-            raise StoreError("cannot rewind to %d: outside %d to %d" % (cursor, durable_cursor, self._cursor))
+            raise StoreError(f"cannot rewind to {cursor}: outside {durable_cursor} to {self._cursor}")
         self._undo_uncaptured()
         self._undo_pending(cursor)
         if cursor < self._copies.cursor and not self._copies.has_kept:
@@ -467,7 +456,7 @@ class ServiceState:
         """
         journal = self._open_journal
         if cursor > self._cursor:
-            raise StoreError("cannot sync before %d: the cursor is %d" % (cursor, self._cursor))
+            raise StoreError(f"cannot sync before {cursor}: the cursor is {self._cursor}")
         self._maybe_release()
         if cursor <= journal.cursor:
             self._advance_resume_point()
@@ -563,12 +552,12 @@ class ServiceState:
         yield from until_replaced(lambda: self._journal, self._open_journal.check())
         path = self._directory / CURSOR_FILE
         if self._copies.cursor and decode_cursor(read_disk(path, 0, CHUNK_BYTES) or b"") != self._copies.cursor:
-            raise Damage("%s is damaged" % path)
+            raise Damage(f"{path} is damaged")
         for name, store in self.stores.items():
             if isinstance(store, CheckedStore) and name in self._copies.directories:
                 yield from store.check_disk(self._copies.directories[name])
             elif not isinstance(store, MigrationMark):
-                yield Uncovered("the store %s was not checked" % name)
+                yield Uncovered(f"the store {name} was not checked")
 
     # ── snapshots ──
 
@@ -597,19 +586,19 @@ class ServiceState:
         self._next_journal = self._write_snapshot(point, state_fields(self.stores))
         self._restart_from_next_journal()
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         """Return a readable label and the new value of each changed row or file. The stores need not be open."""
         return [
-            ("%s: %s" % (name, label), value)
+            (f"{name}: {label}", value)
             for name, store_update in split_update(update, self._names).items()
             for label, value in self.stores[name].describe_update(store_update)
         ]
 
-    def describe_state(self, parts: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, parts: Iterable[bytes]) -> Iterator[tuple[str, bytes]]:
         """Yield a readable label and the value of each row or file in the parts of `take_state`."""
         for name, records in split_state(read_fields(parts), self._names, self._optional):
             for label, value in self.stores[name].describe_state(records):
-                yield "%s: %s" % (name, label), value
+                yield f"{name}: {label}", value
 
     # ── internals ──
 
@@ -625,14 +614,14 @@ class ServiceState:
 
     def _require_ahead(self, sequence: int) -> None:
         if sequence < self._cursor:
-            raise StoreError("sequence number %d is below the cursor %d" % (sequence, self._cursor))
+            raise StoreError(f"sequence number {sequence} is below the cursor {self._cursor}")
 
     def _require_known(self) -> None:
         if self._unknown or self._rejected:
             names = ", ".join(sorted(self._unknown.union(self._rejected)))
-            raise StoreError("a failed change to these stores has not been undone: %s" % names)
+            raise StoreError(f"a failed change to these stores has not been undone: {names}")
 
-    def _read_changes(self, names: List[str]) -> None:
+    def _read_changes(self, names: list[str]) -> None:
         """Capture stores into `_rejected`, where the changes stay unless the caller accepts them."""
         self._require_known()
         for name in names:
@@ -649,7 +638,7 @@ class ServiceState:
             # The same request fails on every replica, so a defect of the store must not stop the domain.
             if isinstance(error, UnsupportedChange) or _is_host_failure(error):
                 raise
-            raise UnsupportedChange("the store %s cannot capture it: %s" % (name, _describe(error))) from error
+            raise UnsupportedChange(f"the store {name} cannot capture it: {_describe(error)}") from error
         self._unknown.remove(name)
         if change.update:
             self._rejected[name] = change
@@ -687,7 +676,7 @@ class ServiceState:
         if self._next_marks is not None and self._next_marks.cursor > cursor:
             self._next_marks = None
 
-    def _undo(self, name: str, undo: Optional[bytes]) -> None:
+    def _undo(self, name: str, undo: bytes | None) -> None:
         """Apply undo data, or leave the store to `_rebuild`."""
         is_known = name not in self._unknown
         self._unknown.add(name)
@@ -710,7 +699,7 @@ class ServiceState:
             self._is_compaction_late = True
         for name in sorted(self._unknown):
             if isinstance(self.stores[name], DatabaseStore) and self._copies.is_exposed(name):
-                raise RestartNeeded("the database of the store %s must be rebuilt" % name)
+                raise RestartNeeded(f"the database of the store {name} must be rebuilt")
             self._copies.keep(name, getattr(self.stores[name], "exclusions", None))
         for name, records in split_state(journal.snapshot(spans), self._names, self._optional):
             if name in self._unknown:
@@ -751,7 +740,7 @@ class ServiceState:
 
     def _load(self, name: str, records: Iterator[bytes]) -> None:
         self._unflushed.add(name)
-        with _replaying("the store %s cannot load a snapshot" % name):
+        with _replaying(f"the store {name} cannot load a snapshot"):
             self.stores[name].take_state(records)
 
     def _apply(self, name: str, sequence: int, update: bytes, may_defer: bool = False) -> None:
@@ -760,7 +749,7 @@ class ServiceState:
         self._note_migration(name, update)
         apply = getattr(store, "defer", store.apply) if may_defer else store.apply
         try:
-            with _replaying("the store %s cannot apply the update of request %d" % (name, sequence)):
+            with _replaying(f"the store {name} cannot apply the update of request {sequence}"):
                 apply(update)
         except ReplayFailed:
             if name in self._resumable:  # Either its content or its record of this update is wrong.
@@ -808,10 +797,10 @@ def _replaying(failure: str) -> Iterator[None]:
     except Exception as error:
         if _is_host_failure(error):
             raise
-        raise ReplayFailed("%s: %s" % (failure, _describe(error))) from error
+        raise ReplayFailed(f"{failure}: {_describe(error)}") from error
 
 
-def _is_host_failure(error: Optional[BaseException]) -> bool:
+def _is_host_failure(error: BaseException | None) -> bool:
     """Whether this replica's disk or memory has failed, so that the same operation may succeed on another one."""
     while error is not None:
         if isinstance(error, (JournalError, MemoryError)) or getattr(error, "errno", None) in _HOST_FAILURES:
@@ -821,4 +810,4 @@ def _is_host_failure(error: Optional[BaseException]) -> bool:
 
 
 def _describe(error: Exception) -> str:
-    return str(error) if isinstance(error, StoreError) else "%s: %s" % (type(error).__name__, error)
+    return str(error) if isinstance(error, StoreError) else f"{type(error).__name__}: {error}"

@@ -1,7 +1,7 @@
 """Sorts more data than fits in memory."""
 
 import heapq
-from typing import Iterable, Iterator, List
+from collections.abc import Iterable, Iterator
 
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.sql_records import Spool
@@ -12,10 +12,10 @@ _MERGED_RUNS = 4
 """A merge holds one item of each run, and an item may be as large as an update."""
 
 
-def sorted_on_disk(items: Iterable[List[bytes]], spool: Spool) -> Iterator[List[bytes]]:
+def sorted_on_disk(items: Iterable[list[bytes]], spool: Spool) -> Iterator[list[bytes]]:
     """Consume the items at once, and return them in order."""
 
-    def stored(run: Iterable[List[bytes]]) -> Iterator[List[bytes]]:
+    def stored(run: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
         return map(unpack_fields, spool.add(map(pack_fields, run))())
 
     runs, run, size = [], [], 0

@@ -3,9 +3,10 @@
 import re
 import subprocess
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Iterator, List
+from typing import IO
 
 from exec_wrapper.stores.sql_records import text
 from exec_wrapper.stores.store import StoreError
@@ -13,7 +14,7 @@ from exec_wrapper.stores.store import StoreError
 _ERROR_BYTES_MAX = 600
 
 
-def output_of(command: List[str]) -> Iterator[bytes]:
+def output_of(command: list[str]) -> Iterator[bytes]:
     """Run a client program and yield the lines that it prints."""
     with _running(command, subprocess.DEVNULL, subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -21,17 +22,17 @@ def output_of(command: List[str]) -> Iterator[bytes]:
 
 
 @contextmanager
-def _running(command: List[str], stdin: int, stdout: int) -> Iterator["subprocess.Popen[bytes]"]:
+def _running(command: list[str], stdin: int, stdout: int) -> Iterator["subprocess.Popen[bytes]"]:
     program = Path(command[0]).name
     with tempfile.TemporaryFile() as errors:
         try:
             process = subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=errors)
         except OSError as error:
-            raise StoreError("cannot run %s: %s" % (program, error.strerror)) from error
+            raise StoreError(f"cannot run {program}: {error.strerror}") from error
         with process:
             yield process
         if process.returncode != 0:
-            raise StoreError("%s failed: %s" % (program, _error_line(errors)))
+            raise StoreError(f"{program} failed: {_error_line(errors)}")
 
 
 def _error_line(errors: IO[bytes]) -> str:

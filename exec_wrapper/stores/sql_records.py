@@ -7,8 +7,9 @@ list of records.
 import os
 import tempfile
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import IO, Callable, Dict, Iterable, Iterator, List, Optional, Tuple
+from typing import IO
 
 from exec_wrapper.stores.fields import pack_fields, read_fields
 from exec_wrapper.stores.store import CannotResume, UnsupportedChange
@@ -31,9 +32,9 @@ class OutdatedDatabase(CannotResume):
     """The database has returned to the mark and can be dumped, but has the triggers and indexes of another release."""
 
 
-def batches(rows: Iterable[bytes]) -> Iterator[List[bytes]]:
+def batches(rows: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Group rows into batches. A batch ends with the row that brings it to `BATCH_BYTES`."""
-    batch: List[bytes] = []
+    batch: list[bytes] = []
     size = 0
     for row in rows:
         batch.append(row)
@@ -45,7 +46,7 @@ def batches(rows: Iterable[bytes]) -> Iterator[List[bytes]]:
         yield batch
 
 
-def net_effect(removed: Iterable[bytes], added: Iterable[bytes]) -> Tuple[List[bytes], List[bytes]]:
+def net_effect(removed: Iterable[bytes], added: Iterable[bytes]) -> tuple[list[bytes], list[bytes]]:
     """Return the rows of one table that are gone and those that are new, sorted.
 
     The result does not depend on the order in which the server visited the rows, which varies with its query plans.
@@ -58,7 +59,7 @@ def net_effect(removed: Iterable[bytes], added: Iterable[bytes]) -> Tuple[List[b
     return sorted((-balance).elements()), sorted((+balance).elements())
 
 
-def limit_schema_change(records: Iterable[bytes], what: str, bytes_max: Optional[int] = None) -> List[bytes]:
+def limit_schema_change(records: Iterable[bytes], what: str, bytes_max: int | None = None) -> list[bytes]:
     """Collect the records that represent the schema change `what`, unless they are too large for an update."""
     collected, size = [], 0
     for record in records:
@@ -72,8 +73,9 @@ def require_fit(size: int, what: str, bytes_max: int) -> None:
     """Raise `UnsupportedChange` if the schema change `what` is too large for an update."""
     if size > bytes_max:
         raise UnsupportedChange(
-            "the schema change (%s) needs an update of more than %d bytes; raise [limits] frame_bytes_max, or run it"
-            " with `spare service upgrade`" % (what, bytes_max)
+            f"the schema change ({what}) needs an update of more than {bytes_max} bytes; "
+            "raise [limits] frame_bytes_max, or run it"
+            " with `spare service upgrade`"
         )
 
 
@@ -99,12 +101,12 @@ def spooled(records: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
         yield Spool(file).add(records)()
 
 
-def number_repeats(items: Iterable[Tuple[str, bytes]]) -> Iterator[Tuple[str, bytes]]:
+def number_repeats(items: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
     """Make labels unique; rows are named by their first column, which need not be a key."""
-    seen: Dict[str, int] = {}
+    seen: dict[str, int] = {}
     for label, value in items:
         count = seen[label] = seen.get(label, 0) + 1
-        yield label if count == 1 else "%s (%d)" % (label, count), value
+        yield label if count == 1 else f"{label} ({count})", value
 
 
 def text(data: bytes) -> str:

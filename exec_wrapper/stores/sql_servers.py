@@ -13,8 +13,8 @@ import os
 import re
 import shlex
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Dict, List, Mapping, Optional, Tuple
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Directory, Process, StoreSpec
@@ -62,7 +62,7 @@ MARIADB_DEFAULTS = {
 _RAND_SEED = "CAST(CONV(HEX(RANDOM_BYTES(4)), 16, 10) AS UNSIGNED) % 1073741823"
 MARIADB_REQUIRED = {
     # Seeds RAND() from the random stream of the request that opens the connection.
-    "init-connect": "SET rand_seed1 = {0}, rand_seed2 = {0}".format(_RAND_SEED),
+    "init-connect": f"SET rand_seed1 = {_RAND_SEED}, rand_seed2 = {_RAND_SEED}",
     "skip-networking": "on",
     "event-scheduler": "off",
     "query-cache-type": "0",
@@ -149,14 +149,14 @@ _LOAD_TIME_ZONES = """
 def mariadb_server(
     database: str,
     user: str = "www-data",
-    settings: Optional[Mapping[str, str]] = None,
+    settings: Mapping[str, str] | None = None,
     directory: str = "/var/lib/spare-mariadb",
     socket_directory: str = "/run/mysqld",
     release: str = OWN_RELEASE,
     *,
     port: int = 0,
     has_time_zones: bool = False,
-) -> Tuple[Process, StoreSpec]:
+) -> tuple[Process, StoreSpec]:
     """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
 
     With `has_time_zones`, the server knows the zones of the package tzdata by name.
@@ -166,35 +166,35 @@ def mariadb_server(
     """
     user = _account_name(database, user, port)
     if database.lower() in ("mysql", "sys", "information_schema", "performance_schema"):
-        raise UsageError("the database name %r is reserved by MariaDB; choose another name" % database)
+        raise UsageError(f"the database name {database!r} is reserved by MariaDB; choose another name")
     custom = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
     defaults, required = MARIADB_DEFAULTS, MARIADB_REQUIRED
     if release != "bookworm":
         defaults, required = {**defaults, **_MARIADB_11_DEFAULTS}, {**required, **_MARIADB_11_REQUIRED}
     if custom.get("character-set-server", "utf8mb4").lower() != "utf8mb4":  # It has a default collation of its own.
         defaults = {name: value for name, value in defaults.items() if name != "collation-server"}
-    options = ["--%s=%s" % item for item in _merge(defaults, custom, required).items()]
+    options = ["--{}={}".format(*item) for item in _merge(defaults, custom, required).items()]
     socket = socket_directory + "/mysqld.sock"
-    statements = ["FLUSH PRIVILEGES;", "CREATE DATABASE `%s`;" % database]
+    statements = ["FLUSH PRIVILEGES;", f"CREATE DATABASE `{database}`;"]
     only_this = database.replace("_", "\\_")  # In a grant, the name is a pattern.
     for name in sorted({user, _ROOT_STAND_IN if port else user}):
-        account = "'%s'@localhost" % name
+        account = f"'{name}'@localhost"
         statements += [
-            "CREATE OR REPLACE USER %s IDENTIFIED VIA unix_socket OR mysql_native_password USING '';" % account,
-            "GRANT ALL ON `%s`.* TO %s;" % (only_this, account),
-            "REVOKE EVENT ON `%s`.* FROM %s;" % (only_this, account),
+            f"CREATE OR REPLACE USER {account} IDENTIFIED VIA unix_socket OR mysql_native_password USING '';",
+            f"GRANT ALL ON `{only_this}`.* TO {account};",
+            f"REVOKE EVENT ON `{only_this}`.* FROM {account};",
         ]
     lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
     # Use a private tmpdir: a starting server deletes all temporary tables there, even those of other servers.
-    common = ["--no-defaults", "--datadir=%s/new" % directory, "--tmpdir=" + directory, *lasting]
+    common = ["--no-defaults", f"--datadir={directory}/new", "--tmpdir=" + directory, *lasting]
     common += ["--innodb-fast-shutdown=1", "--debug-no-sync=on"]
-    initialize = "%s >/dev/null\n  %s" % (
+    initialize = "{} >/dev/null\n  {}".format(
         shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
         _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
     )
     if has_time_zones:
         initialize += _LOAD_TIME_ZONES % shlex.join(["/usr/sbin/mariadbd", *common, "--bootstrap"])
-    paths = ["--datadir=%s/data" % directory, "--tmpdir=" + directory, "--socket=" + socket, "--pid-file=mariadb.pid"]
+    paths = [f"--datadir={directory}/data", "--tmpdir=" + directory, "--socket=" + socket, "--pid-file=mariadb.pid"]
     process = Process(
         name="mariadb",
         command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options],
@@ -212,7 +212,7 @@ def mariadb_server(
 def postgresql_server(
     database: str,
     user: str = "www-data",
-    settings: Optional[Mapping[str, str]] = None,
+    settings: Mapping[str, str] | None = None,
     directory: str = "/var/lib/spare-postgresql",
     socket_directory: str = "/run/postgresql",
     release: str = OWN_RELEASE,
@@ -220,7 +220,7 @@ def postgresql_server(
     authentication: str = "peer map=local",
     locale: str = DEFAULT_LOCALE,
     port: int = 0,
-) -> Tuple[Process, StoreSpec]:
+) -> tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
     `locale` must be installed. It decides how text is sorted and classified, but not how values are printed.
@@ -230,22 +230,22 @@ def postgresql_server(
     """
     user = _account_name(database, user, port)
     if user in ("public", "none") or user.startswith("pg_"):
-        raise UsageError("the user name %r is reserved by PostgreSQL; choose another name" % user)
+        raise UsageError(f"the user name {user!r} is reserved by PostgreSQL; choose another name")
     if database in ("template0", "template1") or (database == "postgres" and not port):
-        raise UsageError("the database name %r is reserved by PostgreSQL; choose another name" % database)
+        raise UsageError(f"the database name {database!r} is reserved by PostgreSQL; choose another name")
     required = {**POSTGRESQL_REQUIRED, "unix_socket_directories": socket_directory}
-    options = ["--%s=%s" % item for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
+    options = ["--{}={}".format(*item) for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
     statements = [
         "CREATE ROLE root SUPERUSER LOGIN",
-        'CREATE ROLE "%s" LOGIN' % user,
-        'ALTER DATABASE postgres OWNER TO "%s"' % user,
+        f'CREATE ROLE "{user}" LOGIN',
+        f'ALTER DATABASE postgres OWNER TO "{user}"',
     ]
     if database != "postgres":
         # Renaming saves a copy of the system catalogs, which every start would have to copy again.
-        statements.append('ALTER DATABASE postgres RENAME TO "%s"' % database)
+        statements.append(f'ALTER DATABASE postgres RENAME TO "{database}"')
     rules = ["local all all " + authentication]
     if port:
-        rules.insert(0, 'local all "%s" trust' % user)
+        rules.insert(0, f'local all "{user}" trust')
         # Large objects are the only data that a user can store in another's database.
         statements.append("REVOKE ALL ON FUNCTION lo_creat, lo_create, lo_from_bytea FROM PUBLIC")
         if database != "postgres":  # Entry points connect to it to see whether the server is ready.
@@ -264,7 +264,7 @@ def postgresql_server(
             shlex.join(initdb) + " >/dev/null",
             _piped(statements, single_user) + " >/dev/null",
             _piped(rules, ["cat"]) + " >new/pg_hba.conf",
-            _piped(["local /^(.*)$ \\1", 'local root "%s"' % user], ["cat"]) + " >new/pg_ident.conf",
+            _piped(["local /^(.*)$ \\1", f'local root "{user}"'], ["cat"]) + " >new/pg_ident.conf",
         ]
     )
     locks = [socket_directory + "/.s.PGSQL.5432.lock", directory + "/data/postmaster.pid"]
@@ -284,7 +284,7 @@ def postgresql_server(
     return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
 
 
-def tcp_ports(processes: List[Process]) -> List[int]:
+def tcp_ports(processes: list[Process]) -> list[int]:
     """Return the TCP ports of the servers among `processes`."""
     return [int(server.environment[_PORT_VARIABLE]) for server in processes if _PORT_VARIABLE in server.environment]
 
@@ -299,7 +299,7 @@ def locale_name(given: str) -> str:
         return "C"
     if found := re.fullmatch(r"(C|[a-z]{2,3}_[A-Z]{2})\.(?i:utf-?8)", given):
         return found[1] + ".UTF-8"
-    raise UsageError("%r is not a supported locale: use C, C.UTF-8, or a name such as en_US.UTF-8" % given)
+    raise UsageError(f"{given!r} is not a supported locale: use C, C.UTF-8, or a name such as en_US.UTF-8")
 
 
 def replace_template(data_directory: Path, recovered: Path) -> None:
@@ -311,7 +311,7 @@ def replace_template(data_directory: Path, recovered: Path) -> None:
     owner, configuration = template.stat(), {path: path.read_bytes() for path in template.glob("*.conf")}
     shutil.rmtree(template)
 
-    def unwanted(directory: str, names: List[str]) -> List[str]:
+    def unwanted(directory: str, names: list[str]) -> list[str]:
         return [name for name in names if name.endswith((".conf", ".pid")) or Path(directory, name).is_symlink()]
 
     shutil.copytree(recovered, template, ignore=unwanted)
@@ -322,7 +322,7 @@ def replace_template(data_directory: Path, recovered: Path) -> None:
     template.chmod(0o700)
 
 
-def reset_command(directory: str, initialize: str) -> List[str]:
+def reset_command(directory: str, initialize: str) -> list[str]:
     """Return the command that resets the data directory, unless `KEEPS_DATA_VARIABLE` is set.
 
     It also deletes any files appended as arguments. These are stale lock files: after a restart, the process id in one
@@ -332,14 +332,14 @@ def reset_command(directory: str, initialize: str) -> List[str]:
     return ["/bin/sh", "-ec", script + 'rm -f "$@"\n', "prepare"]
 
 
-def _piped(lines: List[str], command: List[str]) -> str:
-    return "%s | %s" % (shlex.join(["printf", "%s\\n", *lines]), shlex.join(command))
+def _piped(lines: list[str], command: list[str]) -> str:
+    return "{} | {}".format(shlex.join(["printf", "%s\\n", *lines]), shlex.join(command))
 
 
-def _merge(defaults: Mapping[str, str], custom: Mapping[str, str], required: Mapping[str, str]) -> Dict[str, str]:
+def _merge(defaults: Mapping[str, str], custom: Mapping[str, str], required: Mapping[str, str]) -> dict[str, str]:
     for name in custom:
         if name in required:
-            raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
+            raise UsageError(f"the database setting {name} cannot be changed: replication depends on it")
     return {**defaults, **custom, **required}
 
 
@@ -347,7 +347,7 @@ def _account_name(database: str, user: str, port: int) -> str:
     """Check both names, and return the one that `user` has in the server."""
     for name in (database, user):
         if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", name):
-            raise UsageError("%r is not a valid database or user name: use up to 32 letters, digits, _ and -" % name)
+            raise UsageError(f"{name!r} is not a valid database or user name: use up to 32 letters, digits, _ and -")
     if user in ("root", "mysql", "postgres") and not port:
-        raise UsageError("the user %s administers the database server; run the service as another user" % user)
+        raise UsageError(f"the user {user} administers the database server; run the service as another user")
     return _ROOT_STAND_IN if user == "root" else user

@@ -4,8 +4,9 @@ A store is the live copy that the service reads and writes. `service_state` can 
 journal of settled updates. What the store has flushed to its own files is a copy of last resort (`live_copies`).
 """
 
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import Callable, Collection, Iterator, List, NamedTuple, Optional, Protocol, Set, Tuple, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.scrub.steps import Check
@@ -41,7 +42,7 @@ class Change(NamedTuple):
 
     update: bytes
     """Canonical: equal on replicas that made equal changes. Empty if nothing changed."""
-    undo: Optional[bytes]
+    undo: bytes | None
     """An update that reverts the change, including counters and file times; None if that needs a rebuild."""
 
 
@@ -84,10 +85,10 @@ class Store(Protocol):
         Despite its name, this loads a snapshot, whereas `ServiceAdapter.take_state` produces one.
         """
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         """Return a readable label and the new value of each changed row or file. The store need not be open."""
 
-    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[tuple[str, bytes]]:
         """Yield a readable label and the value of each row or file in the records of `snapshot_records`."""
 
     def dump(self, path: Path) -> None:
@@ -105,13 +106,13 @@ class ResumableStore(Protocol):
     applying an update other than an undo, it must call `flush` before the service writes again.
     """
 
-    def mark(self) -> Optional[str]:
+    def mark(self) -> str | None:
         """Durably mark the content as of the last `capture` or `apply`. Return None if a crash could damage it."""
 
     def release_before(self, mark: str) -> None:
         """Free what only earlier marks need."""
 
-    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+    def resume(self, mark: str, keep: Callable[[str], None] | None) -> None:
         """Like `open`, but undo everything since `mark`, whether it was captured or not.
 
         Args:
@@ -169,7 +170,7 @@ class SessionStore(Protocol):
     kept_sessions: Collection[int]
     """`DatabaseStore.allow_writes` does not close these. They are idle, and belong to frozen daemons."""
 
-    def sessions(self) -> Set[int]:
+    def sessions(self) -> set[int]:
         """Return the ids of the service's connections."""
 
     def has_open_transaction(self) -> bool:

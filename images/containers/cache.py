@@ -54,7 +54,7 @@ def find(cache: Path, digest: str) -> ContainerImage | None:
         record = msgspec.json.decode((entry / _RECORD_FILE).read_bytes(), type=_Record)
         os.utime(entry)
         is_intact = file_digest(entry / TREE_FILE) == record.tree_digest
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
         return None
     return ContainerImage(digest, record.config, entry / TREE_FILE, record.size_mib) if is_intact else None
 

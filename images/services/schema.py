@@ -518,7 +518,7 @@ class ServiceDescription(Struct, frozen=True):
     """This much of the application's time passes at once after each reply. Its writes belong to that request."""
 
     @property
-    def variable_owners(self) -> "dict[tuple[str | int, ...], ServiceDescription | Daemon]":
+    def variable_owners(self) -> dict[tuple[str | int, ...], ServiceDescription | Daemon]:
         """The sections that have `environment` and `secret_environment`, by their place in the file."""
         return {(): self, **{("daemon", index): one for index, one in enumerate(self.daemon)}}
 

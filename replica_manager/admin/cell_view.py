@@ -72,7 +72,7 @@ class CellView:
     """The response to `status`, by witness id."""
     witness_errors: Mapping[int, ControlError] = field(default_factory=dict)
     """The error for each witness that did not respond, by witness id."""
-    verdict: "Verdict | None" = None
+    verdict: Verdict | None = None
     """Set in a `ConfirmedView`."""
 
     @property
@@ -249,7 +249,7 @@ class CellView:
 class ConfirmedView(CellView):
     """The status of a cell whose servers may lie: what `f + 1` confirm. Each of `answers` is one server's claim."""
 
-    verdict: "Verdict" = field(kw_only=True)
+    verdict: Verdict = field(kw_only=True)
 
     @property
     def mode(self) -> str:

@@ -51,7 +51,7 @@ class Checkpoint:
         return len(set(self.digests.values())) == 1
 
 
-def order(
+def order[ResultT](
     config: Config,
     method: Call[ResultT],
     *,
@@ -131,7 +131,7 @@ def resolve_all(
     return sorted(resolved)
 
 
-def send_command(config: Config, server: int, method: Call[ResultT], **parameters: Any) -> ResultT:
+def send_command[ResultT](config: Config, server: int, method: Call[ResultT], **parameters: Any) -> ResultT:
     """Send a command to one particular server, and return the result.
 
     Raises:

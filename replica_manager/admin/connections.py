@@ -203,7 +203,7 @@ def connect_tls(
         raise AccessDenied(f"{place} {objection}", "check the addresses in the cell file")
     try:
         return _introduce(ControlClient(place, timeout_s, connection))
-    except (AccessDenied, ControlTimeout):
+    except AccessDenied, ControlTimeout:
         raise
     except RequestRefused as error:
         raise ControlUnavailable(f"{place}: {error}", error.hint) from error

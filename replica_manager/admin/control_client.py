@@ -62,7 +62,7 @@ class ControlClient:
             self._socket.close()
             raise _unavailable(path, error) from error
 
-    def __enter__(self) -> "ControlClient":
+    def __enter__(self) -> ControlClient:
         return self
 
     def __exit__(

@@ -62,7 +62,7 @@ class Record(msgspec.Struct, frozen=True):
         """Return what is known about a host."""
         return self.renewals.get(host, Renewal(now_s))
 
-    def until(self, now_s: float) -> "Record":
+    def until(self, now_s: float) -> Record:
         """Forget the turns that seem to begin later. The clock was set back since, so their age is unknown."""
         later = {host: one for host, one in self.renewals.items() if max(one.began_s, one.exposed_s) > now_s}
         forgotten = {host: Renewal(min(one.exposed_s, now_s)) for host, one in later.items()}

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect
@@ -36,14 +36,14 @@ def witnesses_of(config: Config) -> list[MemberId]:
     return [MemberId.witness(witness.id) for witness in config.witness]
 
 
-class Answers(NamedTuple, Generic[ResultT]):
+class Answers[ResultT](NamedTuple):
     """What the servers have answered. Each one that was asked is in exactly one of the mappings, by its id."""
 
     results: dict[int, ResultT]
     errors: dict[int, ControlError]
 
 
-def ask_all(
+def ask_all[ResultT](
     config: Config,
     ask: Call[ResultT] | Callable[[int, ControlClient], ResultT],
     servers: Iterable[int] | None = None,
@@ -73,7 +73,7 @@ def ask_all(
     )
 
 
-def ask_members(
+def ask_members[ResultT](
     config: Config,
     members: Iterable[MemberId],
     ask: Callable[[MemberId, ControlClient], ResultT],
@@ -90,7 +90,7 @@ def ask_members(
     return in_parallel(members, run, limit_s)
 
 
-def in_parallel(
+def in_parallel[ResultT](
     members: Iterable[MemberId], action: Callable[[MemberId], ResultT], limit_s: float | None = None
 ) -> dict[MemberId, ResultT | ControlError]:
     """Run `action` for each member, and return its result or the `ControlError` that it raised.
@@ -111,7 +111,7 @@ def in_parallel(
     return results
 
 
-def start_thread(action: Callable[[], ResultT]) -> Future[ResultT]:
+def start_thread[ResultT](action: Callable[[], ResultT]) -> Future[ResultT]:
     """Run `action` in a daemon thread."""
     future: Future[ResultT] = Future()
 

@@ -144,7 +144,7 @@ def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -
     """
     try:
         view = look_at_servers(config)
-    except (ControlError, OSError):
+    except ControlError, OSError:
         return 0
     claims = sum(answer.plans_restarts for answer in view.answers.values())
     if claims <= fault_model(config.cell).liars_max or not (is_paused or view.state in SERVES):

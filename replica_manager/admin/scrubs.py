@@ -46,7 +46,7 @@ class Upkeep(NamedTuple):
     recovery: Age
     not_covered: list[str]
     """What the servers' last scrubs have left out."""
-    window: "Window | None" = None
+    window: Window | None = None
     """None without host recovery."""
 
     @property

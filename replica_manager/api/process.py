@@ -48,7 +48,7 @@ def running_dashboard(config: Config, listen: str = "127.0.0.1:0", token_dir: Pa
                 _stop(child)
 
 
-def _read_address(child: "subprocess.Popen[bytes]", log: Path) -> str:
+def _read_address(child: subprocess.Popen[bytes], log: Path) -> str:
     """Return the URL with which the child's first line of output ends."""
     assert child.stdout is not None
     if not select.select([child.stdout], [], [], START_TIMEOUT_S)[0]:
@@ -58,7 +58,7 @@ def _read_address(child: "subprocess.Popen[bytes]", log: Path) -> str:
     return line.decode().split()[-1]
 
 
-def _stop(child: "subprocess.Popen[bytes]") -> None:
+def _stop(child: subprocess.Popen[bytes]) -> None:
     child.terminate()
     try:
         child.wait(STOP_TIMEOUT_S)

@@ -208,7 +208,7 @@ class Answer(NamedTuple):
     reply: bytes
 
     @classmethod
-    def of(cls, update: bytes, reply: bytes) -> "Answer":
+    def of(cls, update: bytes, reply: bytes) -> Answer:
         """Compute the digests."""
         return cls(Verdict(sha256(update).digest(), sha256(reply).digest()), update, reply)
 

@@ -73,7 +73,7 @@ class StateWanted(Value, frozen=True, tag=121):
         """Decode a command; None if it is anything else."""
         try:
             return msgspec.msgpack.decode(command.data, type=cls) if isinstance(command, Command) else None
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
 
 

@@ -42,7 +42,7 @@ class Application(Value, frozen=True):
         return is_one_request(payload, len(payload), limits)
 
     @classmethod
-    def of(cls, membership: Membership) -> "Application":
+    def of(cls, membership: Membership) -> Application:
         """Return the settings in a membership; the defaults if it has none. Raises `ControlError` if damaged."""
         data = membership.rules.application
         try:

@@ -196,7 +196,7 @@ class Backlog:
         try:
             settle = _settle_decoder.decode(request.command.data)
             votes = dict(_votes_decoder.decode(request.operations[0]))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return []
         if {settle.first, *(vote.first for vote in votes.values())} != {self.unsettled[0].sequence}:
             return []

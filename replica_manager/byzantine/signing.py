@@ -74,6 +74,6 @@ class Ed25519Signer:
         try:
             verify = _quote_verifier(key) if len(key) == ATTESTATION_KEY_BYTES else _load_public_key(key).verify
             verify(signature, data)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True

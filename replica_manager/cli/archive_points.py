@@ -30,7 +30,7 @@ class Point(click.ParamType):  # type: ignore[type-arg]
 
     name = "TIME|SEQUENCE"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> "Target":
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Target:
         from replica_manager.state.backups.catalog import Target
 
         text = str(value).strip()
@@ -41,7 +41,7 @@ class Point(click.ParamType):  # type: ignore[type-arg]
                 re.sub(" (?=[Z+-])", "", text.replace(" UTC", "Z")) if _TIME.fullmatch(text) else ""
             )
             first, second = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             self.fail(f"{text!r} is neither a sequence number nor a time such as 2026-12-29T14:05:00+01:00", param, ctx)
         if not 1970 <= first.year < 9999:
             self.fail(f"{text} is not between the years 1970 and 9998", param, ctx)

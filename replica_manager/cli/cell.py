@@ -180,7 +180,7 @@ cell.add_command(apply)
 cell.add_command(reconfigure)
 
 
-def _config_in(runtime_dir: Path) -> "Config":
+def _config_in(runtime_dir: Path) -> Config:
     from replica_manager.deploy.machine.up import stored_config
 
     config = stored_config(runtime_dir.absolute())
@@ -192,7 +192,7 @@ def _config_in(runtime_dir: Path) -> "Config":
 # -- the diversity report ------------------------------------------------------------------------------------
 
 
-def diversity_of(config: "Config") -> "Diversity":
+def diversity_of(config: Config) -> Diversity:
     """Assess the diversity of a valid configuration, using the images and disks that this machine can see."""
     from replica_manager.admin.checks.diversity import assess
     from replica_manager.admin.checks.preflight import disk_of
@@ -202,12 +202,12 @@ def diversity_of(config: "Config") -> "Diversity":
     return assess(config, software, lambda directory: disk_of(Path(directory)), second)
 
 
-def diversity_document(diversity: "Diversity") -> dict[str, Any]:
+def diversity_document(diversity: Diversity) -> dict[str, Any]:
     """Return the report as a JSON document."""
     return asdict(diversity)
 
 
-def print_diversity(diversity: "Diversity") -> None:
+def print_diversity(diversity: Diversity) -> None:
     """Print the report as a table."""
     rows = [(part.name, part.score, part.verdict, part.detail) for part in diversity.parts]
     click.echo(f"diversity: {diversity.score} of 100")
@@ -220,7 +220,7 @@ def print_diversity(diversity: "Diversity") -> None:
         click.echo(f"a defect in {defect.image}: {defect.effect} ({defect.detail})")
 
 
-def _software(config: "Config", image: str) -> "Software | None":
+def _software(config: Config, image: str) -> Software | None:
     """Return the packages of an image, or `None` if the cell uses no images or the local catalog lacks this one."""
     if config.hypervisor.driver == "subprocess":
         return None
@@ -236,7 +236,7 @@ def _software(config: "Config", image: str) -> "Software | None":
     return Software(found.image_id, dict(packages_of(found.manifest)))
 
 
-def packages_of(manifest: "Manifest") -> Iterator[tuple[str, str]]:
+def packages_of(manifest: Manifest) -> Iterator[tuple[str, str]]:
     """Yield the name and version of every package in an image. SPARE's own packages have a digest as their version."""
     yield from manifest.packages.items()
     kernel, _, version = manifest.kernel_package.rpartition(" ")

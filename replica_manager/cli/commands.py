@@ -167,7 +167,7 @@ def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dr
 @config_option
 @output_option
 @click.pass_obj
-def join_command(settings: Settings, server_id: int, timeout_s: float | None, options: "Options", output: str) -> int:
+def join_command(settings: Settings, server_id: int, timeout_s: float | None, options: Options, output: str) -> int:
     """Bring server N back into the running cell.
 
     Starts the server if necessary, on another host over SSH, and waits until it serves.
@@ -184,7 +184,7 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, op
     return ExitCode.OK
 
 
-def require_server(config: "Config", server: int) -> None:
+def require_server(config: Config, server: int) -> None:
     """Raise a usage error if the cell has no server with this id."""
     known = [one.id for one in config.server]
     if server not in known:
@@ -212,7 +212,7 @@ def replace_command(kind: str) -> click.Command:
     @plan_options
     @click.pass_obj
     def replace(
-        settings: Settings, /, options: "Options", number: int, host: str, yes: bool, dry_run: bool, **addresses: str
+        settings: Settings, /, options: Options, number: int, host: str, yes: bool, dry_run: bool, **addresses: str
     ) -> int:
         from replica_manager.deploy.hosts.cell_file import Host
         from replica_manager.deploy.hosts.deployment import replace_member
@@ -251,7 +251,7 @@ def recover(
     timeout_s: float | None,
     output: str,
     *,
-    options: "Options",
+    options: Options,
     of_hosts: bool,
     servers: tuple[int, ...],
     **flags: bool,
@@ -277,7 +277,7 @@ def recover(
         if resilient or (servers and flags["schedule"]):
             raise click.UsageError("--hosts always compares the states, and --schedule always renews all servers")
 
-        def limit_of(current: "Config") -> float:
+        def limit_of(current: Config) -> float:
             return timeout_s or (current.timeouts.boot_ms + current.timeouts.state_ms) / 1000 + MARGIN_S
 
         return recover_hosts(settings, options, servers, limit_of, output, **flags)

@@ -63,7 +63,7 @@ def dashboard(
             serve(app, listening, tls, exits_with_stdin=exit_with_stdin)
 
 
-def _parse_listen(text: str) -> "Address":
+def _parse_listen(text: str) -> Address:
     """Parse an address in which port 0 selects a free port."""
     from replica_manager.protocol.addresses import parse_address
 

@@ -85,7 +85,7 @@ def restart_options(function: Callable[..., int]) -> Callable[..., int]:
     return without(accept_loss(function))
 
 
-def require_restart_options(config: "Config", without: tuple[int, ...], *, fresh: bool, accept_loss: bool) -> None:
+def require_restart_options(config: Config, without: tuple[int, ...], *, fresh: bool, accept_loss: bool) -> None:
     """Reject invalid or conflicting restart options."""
     if fresh and (without or accept_loss):
         raise click.UsageError("--fresh replaces the state, so it cannot be combined with --without or --accept-loss")
@@ -105,7 +105,7 @@ def require_restart_options(config: "Config", without: tuple[int, ...], *, fresh
 @click.pass_obj
 def deploy(
     settings: Settings,
-    options: "Options",
+    options: Options,
     stop: bool,
     fresh: bool,
     role_step: str | None,
@@ -146,7 +146,7 @@ def deploy(
 @plan_options
 @click.pass_obj
 def undeploy(
-    settings: Settings, options: "Options", purge: bool, left_out: tuple[str, ...], yes: bool, dry_run: bool
+    settings: Settings, options: Options, purge: bool, left_out: tuple[str, ...], yes: bool, dry_run: bool
 ) -> int:
     """Stop the cell, and remove its units, networks and settings.
 

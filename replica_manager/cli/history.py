@@ -53,7 +53,7 @@ def events(
     kinds: tuple[str, ...],
     servers: tuple[int, ...],
     since: str | None = None,
-    severity: "Severity | None" = None,
+    severity: Severity | None = None,
     is_all: bool = False,
 ) -> int:
     """Show what happened to the cell, oldest first.
@@ -177,7 +177,7 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     return ExitCode.OK
 
 
-def _merged(commands: "list[Command]") -> "list[Command]":
+def _merged(commands: list[Command]) -> list[Command]:
     """Combine the records of a command that was sent to several servers at once."""
     merged: list[Command] = []
     for new in commands:
@@ -191,7 +191,7 @@ def _merged(commands: "list[Command]") -> "list[Command]":
     return merged
 
 
-def _show_commands(commands: "list[Command]") -> None:
+def _show_commands(commands: list[Command]) -> None:
     rows = [
         [
             time_text(command.at_us)[: None if is_wide() else -len(".000")],
@@ -208,7 +208,7 @@ def _show_commands(commands: "list[Command]") -> None:
 
 
 def _print_history(
-    changes: "list[Change]", generations: "Mapping[int, Sequence[Generation]]", commands: "list[Command]"
+    changes: list[Change], generations: Mapping[int, Sequence[Generation]], commands: list[Command]
 ) -> None:
     document = {
         "changes": [one._asdict() for one in changes],
@@ -218,7 +218,7 @@ def _print_history(
     print_json(document)
 
 
-def _show_history(changes: "list[Change]", generations: "Mapping[int, Sequence[Generation]]", needed: int) -> None:
+def _show_history(changes: list[Change], generations: Mapping[int, Sequence[Generation]], needed: int) -> None:
     """Mark the changes that fewer than `needed` servers have logged."""
     rows = [
         [
@@ -251,7 +251,7 @@ def _claimed_by(servers: tuple[int, ...], needed: int) -> str:
     return "" if len(servers) >= needed else f"according to {', '.join(f's{server}' for server in servers)}: "
 
 
-def _verify(config: "Config", output: str) -> int:
+def _verify(config: Config, output: str) -> int:
     import time
 
     from replica_manager.admin.audit.verification import verify
@@ -273,7 +273,7 @@ def _verify(config: "Config", output: str) -> int:
     return ExitCode.OK if found.is_complete else ExitCode.DEGRADED
 
 
-def _log_document(member: str, log: "VerifiedLog") -> dict[str, object]:
+def _log_document(member: str, log: VerifiedLog) -> dict[str, object]:
     return {
         member: log.server,
         "file": str(log.file),
@@ -285,12 +285,12 @@ def _log_document(member: str, log: "VerifiedLog") -> dict[str, object]:
     }
 
 
-def _unknown_logs(found: "Verification") -> dict[str, str]:
+def _unknown_logs(found: Verification) -> dict[str, str]:
     errors = {"s": found.unknown, "w": found.unknown_witnesses}
     return {f"{letter}{number}": str(error) for letter, some in errors.items() for number, error in some.items()}
 
 
-def _show_verification(found: "Verification") -> None:
+def _show_verification(found: Verification) -> None:
     for member, logs in (("server", found.logs), ("witness", found.witness_logs)):
         for log in logs:
             state, place = "BROKEN" if log.problems else "intact", f"{log.host}:{log.file}" if log.host else log.file

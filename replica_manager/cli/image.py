@@ -77,7 +77,7 @@ def build(
         return ExitCode.OK
     place, verdicts = _service_place(recipe), []
 
-    def show_verdict(verdict: "Verdict") -> None:
+    def show_verdict(verdict: Verdict) -> None:
         verdicts.append(asdict(verdict))
         if verdict.objections or verdict.examined != "description":
             click.echo(verdict.render(), err=True)
@@ -222,7 +222,7 @@ class ProgressLine:
         self._is_terminal = sys.stderr.isatty()
         self._shown_ms = 0
 
-    def show(self, progress: "BuildProgress") -> None:
+    def show(self, progress: BuildProgress) -> None:
         """Show one progress report."""
         is_due = progress.is_announcement or progress.elapsed_ms - self._shown_ms >= SILENCE_MS_MAX
         if not self._is_terminal and progress.phase == "running" and not is_due:
@@ -255,7 +255,7 @@ def _service_place(word: str) -> Path | str | None:
     return word if word in template_names() else None
 
 
-def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> "Catalog":
+def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> Catalog:
     """Return a site's catalog: the one that the options name, or else that of the `spare.toml` next to the site."""
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.config.loader import load
@@ -267,7 +267,7 @@ def site_catalog(settings: Settings, directory: Path | None, place: Path | str) 
     return _catalog(settings, directory)
 
 
-def _catalog(settings: Settings, directory: Path | None) -> "Catalog":
+def _catalog(settings: Settings, directory: Path | None) -> Catalog:
     from images.catalog import Catalog
     from replica_manager.admin.local_catalog import local_catalog
 
@@ -278,7 +278,7 @@ def _catalog(settings: Settings, directory: Path | None) -> "Catalog":
     return Catalog(data_directory().absolute() / "images")
 
 
-def _document(one: "Image") -> dict[str, Any]:
+def _document(one: Image) -> dict[str, Any]:
     return {
         "image": one.image_id,
         "name": one.name,
@@ -291,7 +291,7 @@ def _document(one: "Image") -> dict[str, Any]:
     }
 
 
-def _program_document(one: "Program") -> dict[str, Any]:
+def _program_document(one: Program) -> dict[str, Any]:
     """Return the keys of `_document`. A program has no release and no memory size, and its digest is abbreviated."""
     return {
         "image": one.image_id,
@@ -348,7 +348,7 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     return ExitCode.OK
 
 
-def unused_images(config: "Config", kept_count: int) -> list["Image"]:
+def unused_images(config: Config, kept_count: int) -> list[Image]:
     """Return the images that the cell does not need, other than the `kept_count` newest of each name.
 
     Raises:
@@ -370,7 +370,7 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
     return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]
 
 
-def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
+def _unused_programs(config: Config, kept_count: int) -> list[Program]:
     """Like `unused_images`, for program images. No disk names its program, so only the servers know which are in use.
 
     Raises:
@@ -410,7 +410,7 @@ def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
     return [program for program in older if program.image_id not in needed]
 
 
-def _running_images(config: "Config") -> set[str]:
+def _running_images(config: Config) -> set[str]:
     """Return the images that the cell runs. A replacement host gets them from this catalog."""
     from replica_manager.admin.cell_view import look_at_servers
 

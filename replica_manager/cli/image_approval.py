@@ -128,7 +128,7 @@ def history(settings: Settings, output: str) -> int:
     return _show_history(output, {"service": ledger.service, "approvals": rows, "problems": problems}, roll_outs)
 
 
-def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence["RollOut"] | None) -> int:
+def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence[RollOut] | None) -> int:
     """Print approval statements and roll-outs. `roll_outs` is `None` if no server answers."""
     if output == "json":
         print_json({**document, "roll_outs": roll_outs and [roll_out.document for roll_out in roll_outs]})
@@ -157,7 +157,7 @@ def _show_history(output: str, document: dict[str, Any], roll_outs: Sequence["Ro
 def _sign_statement(
     settings: Settings,
     action: Literal["approve", "revoke"],
-    find_image: "Callable[[Ledger], tuple[str, str]]",
+    find_image: Callable[[Ledger], tuple[str, str]],
     servers: tuple[int, ...],
     key_file: Path | None,
     output: str,
@@ -198,7 +198,7 @@ def _report_missed(missed: Mapping[int, Exception], *, is_urgent: bool) -> int:
     return ExitCode.DEGRADED if is_urgent and has_failed else ExitCode.OK
 
 
-def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
+def _approved_before(ledger: Ledger, image: str) -> tuple[str, str]:
     from images.manifest import stored_image_name
 
     image_id = stored_image_name(image)
@@ -213,7 +213,7 @@ def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
     return found.pop()
 
 
-def _row(config: "Config", ledger: "Ledger", statement: "Statement") -> dict[str, Any]:
+def _row(config: Config, ledger: Ledger, statement: Statement) -> dict[str, Any]:
     """Return a statement as a JSON document, with its current effect.
 
     It counts for a server if it is that server's latest statement on the image. Otherwise a later one has overtaken it.
@@ -230,7 +230,7 @@ def _row(config: "Config", ledger: "Ledger", statement: "Statement") -> dict[str
     return {**_document(statement), "state": state, "newest_for": newest, "counts_for": counts}
 
 
-def _newest(ledger: "Ledger", config: "Config", server: int) -> "list[Statement]":
+def _newest(ledger: Ledger, config: Config, server: int) -> list[Statement]:
     """Return the approvals of the images that a roll-out would deploy to `server`: at most one per configured image.
 
     If the configuration has an image name, that is the newest approval for the name.
@@ -248,12 +248,12 @@ def _newest(ledger: "Ledger", config: "Config", server: int) -> "list[Statement]
     return newest
 
 
-def _is_approved_again(ledger: "Ledger", statement: "Statement", servers: list[int]) -> bool:
+def _is_approved_again(ledger: Ledger, statement: Statement, servers: list[int]) -> bool:
     newest = [ledger.newest_about(statement.manifest_digest, server) for server in servers]
     return any(one is not None and one.action == "approve" for one in newest)
 
 
-def _document(statement: "Statement") -> dict[str, Any]:
+def _document(statement: Statement) -> dict[str, Any]:
     return {
         "serial": statement.serial,
         "at_us": statement.at_us,
@@ -275,7 +275,7 @@ def _servers_text(servers: Any) -> str:
     return ("server " if len(servers) == 1 else "servers ") + ", ".join(map(str, servers))
 
 
-def _copies(config: "Config") -> "Copies":
+def _copies(config: Config) -> Copies:
     from replica_manager.admin.approvals import gather_approvals
 
     if not config.approval.public_key:

@@ -128,7 +128,7 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
     return ExitCode.OK
 
 
-def _require_equal_votes(config: "Config", images: Mapping[int, str]) -> None:
+def _require_equal_votes(config: Config, images: Mapping[int, str]) -> None:
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.hypervisor.boot_image import runs_command
     from replica_manager.protocol.image_sets import images_in
@@ -151,7 +151,7 @@ def _has_rules(cell_file: Path) -> bool:
         return False
 
 
-def _show_console(config: "Config", reason: str) -> None:
+def _show_console(config: Config, reason: str) -> None:
     """Print the service's last output, if a warm-up has failed on this machine."""
     from replica_manager.config.paths import CellPaths
     from replica_manager.deploy.machine.member_process import tail_of
@@ -192,7 +192,7 @@ def add(settings: Settings, name: str, directory: Path, output: str) -> int:
     return ExitCode.OK
 
 
-def show_roll_outs(rows: Sequence["RollOut"]) -> None:
+def show_roll_outs(rows: Sequence[RollOut]) -> None:
     """Print roll-outs as a table."""
     cells = [
         [row.number, row.began_at, state_text(row.outcome), _images(row), _why(row)]
@@ -208,17 +208,17 @@ def show_roll_outs(rows: Sequence["RollOut"]) -> None:
     )
 
 
-def _images(row: "RollOut") -> str:
+def _images(row: RollOut) -> str:
     pairs = [f"s{server} {row.former.get(server, '?')} → {image}" for server, image in row.images.items()]
     return ", ".join(pairs)
 
 
-def _why(row: "RollOut") -> str:
+def _why(row: RollOut) -> str:
     left_out = [f"server {server} was skipped: {display_reason(why)}" for server, why in row.left_out.items()]
     return "; ".join(filter(None, (display_reason(row.halted), *left_out)))
 
 
-def _show(output: str, ended: "RollOut") -> int:
+def _show(output: str, ended: RollOut) -> int:
     is_complete = ended.outcome == "complete"
     if output == "json":
         print_json(ended.document)

@@ -107,7 +107,7 @@ def logs(
     return ExitCode.OK
 
 
-def _forward(config: "Config", directory: Path) -> int:
+def _forward(config: Config, directory: Path) -> int:
     """Run the unit `spare-logs@`."""
     from replica_manager.admin.logs.journal import forward
 
@@ -120,16 +120,16 @@ def _forward(config: "Config", directory: Path) -> int:
 
 
 def _query(
-    config: "Config",
+    config: Config,
     limit: int | None,
     sources: tuple[str, ...],
     members: tuple[str, ...],
     domains: tuple[str, ...],
-    level: "Severity",
+    level: Severity,
     since: str | None,
     until: str | None,
     text: str,
-) -> "LogQuery":
+) -> LogQuery:
     from replica_manager.admin.connections import members_of
     from replica_manager.admin.logs.entries import DOMAIN, LogQuery
     from replica_manager.cli.event_view import parse_since
@@ -151,13 +151,13 @@ def _query(
     return LogQuery(limit, frozenset(sources), frozenset(members), frozenset(domains), level, since_us, until_us, text)
 
 
-def _document(entry: "LogEntry") -> dict[str, Any]:
+def _document(entry: LogEntry) -> dict[str, Any]:
     import msgspec
 
     return msgspec.structs.asdict(entry)
 
 
-def _print_each(entries: "Iterable[LogEntry]", output: str, host_width: int) -> bool:
+def _print_each(entries: Iterable[LogEntry], output: str, host_width: int) -> bool:
     """Print one line for each entry. Return whether there was any."""
     has_any, has_colour = False, sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     for entry in entries:

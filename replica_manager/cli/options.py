@@ -50,7 +50,7 @@ class Settings:
             raise click.UsageError(f"{_FILE_VARIABLE} is empty; name a cell file, or unset it to use the default")
         return self.config_path
 
-    def load(self, *, suits_every_mode: bool = False) -> "Config":
+    def load(self, *, suits_every_mode: bool = False) -> Config:
         """Return the configuration. A member passes `suits_every_mode`, so that it does not load the check.
 
         Raises:
@@ -118,7 +118,7 @@ def _command_name(context: click.Context) -> str:
     return context.command_path.removeprefix(context.find_root().command_path).strip()
 
 
-def require_applicable(mode: "ModeName") -> None:
+def require_applicable(mode: ModeName) -> None:
     """Raise a usage error if the running command, or one of its options, does not apply in this mode."""
     from replica_manager.admin.fault_model import fault_model
     from replica_manager.config.schema import CellSection
@@ -134,14 +134,14 @@ def require_applicable(mode: "ModeName") -> None:
             raise click.UsageError(f'`spare {words}` does not apply with mode = "{mode}": {refused[words]}')
 
 
-def require_servers(config: "Config", servers: Sequence[int], option: str = "--server") -> None:
+def require_servers(config: Config, servers: Sequence[int], option: str = "--server") -> None:
     """Raise a usage error if `option` names a server that the cell does not have."""
     for server in servers:
         if all(server != one.id for one in config.server):
             raise click.BadParameter(f"the cell has no server {server}", param_hint=option)
 
 
-def config_option(function: FunctionT) -> FunctionT:
+def config_option[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Add `-c FILE`."""
 
     def keep(ctx: click.Context, _option: click.Parameter, value: Path | None) -> None:
@@ -161,13 +161,13 @@ def config_option(function: FunctionT) -> FunctionT:
     )(function)
 
 
-def load_option(function: FunctionT) -> FunctionT:
+def load_option[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Add `--no-load`, which the command receives as `may_load`."""
     words = "Check only the checksums, without loading the state into a fresh instance."
     return click.option("--no-load", "may_load", is_flag=True, flag_value=False, default=True, help=words)(function)
 
 
-def output_option(function: FunctionT) -> FunctionT:
+def output_option[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Add `-o table|wide|json`. `output.table` handles `wide`, so a command tests only for `json`."""
     return click.option(
         "-o",
@@ -197,12 +197,12 @@ def driver_option(summary: str | None = None) -> Callable[[FunctionT], FunctionT
     return choice_option("--driver", ["libvirt", "lxc", "subprocess"], default="libvirt", help=summary)
 
 
-def all_option(function: FunctionT) -> FunctionT:
+def all_option[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Add `--all` to a command that lists domains."""
     return click.option("-a", "--all", "is_all", is_flag=True, help="Include retired domains.")(function)
 
 
-def plan_options(function: FunctionT) -> FunctionT:
+def plan_options[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Add `--yes` and `--dry-run` to a command that changes the cell."""
     function = click.option("--dry-run", is_flag=True, help="Show the plan without executing it.")(function)
     return click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")(function)

@@ -175,7 +175,7 @@ def time_text(at_us: int) -> str:
     whole, rest_us = divmod(at_us, 1_000_000)
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(whole)) + f".{rest_us // 1000:03}"
-    except (OverflowError, OSError, ValueError):  # the value may come from a faulty server
+    except OverflowError, OSError, ValueError:  # the value may come from a faulty server
         return "????-??-?? ??:??:??.???"
 
 

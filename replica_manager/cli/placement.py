@@ -62,7 +62,7 @@ def read_placement(
     front_hosts: tuple[str, ...],
     service: str = "",
     nfs_allow: tuple[str, ...] = (),
-) -> "Placement":
+) -> Placement:
     """Check that the options fit together, and parse them."""
     from replica_manager.deploy.errors import DeployError
     from replica_manager.deploy.hosts.cell_file import Host
@@ -89,7 +89,7 @@ def read_placement(
     return Placement([Host.parse(word) for word in words], expose_metrics, mode, slot, front)
 
 
-def announce_front(front: "NewFront | None") -> None:
+def announce_front(front: NewFront | None) -> None:
     """Say what the operator must know before the front is deployed."""
     if front and front.domains:
         target = front.address or "the front hosts, or to your load balancer"

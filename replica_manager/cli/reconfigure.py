@@ -84,7 +84,7 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
     return _show(steps, output, dry_run=dry_run)
 
 
-def _enrol(config: "Config", change: Callable[..., Sequence[str]], output: str, *, dry_run: bool) -> int:
+def _enrol(config: Config, change: Callable[..., Sequence[str]], output: str, *, dry_run: bool) -> int:
     """An enrolment disturbs nothing, so it needs no confirmation."""
     from replica_manager.admin.byzantine.reconfiguration import require_enrolled_tpms
 
@@ -96,7 +96,7 @@ def _enrol(config: "Config", change: Callable[..., Sequence[str]], output: str, 
     return _show(steps, output, dry_run=dry_run, finding="no TPM has to be enrolled")
 
 
-def _advise(config: "Config", names: Sequence[str]) -> None:
+def _advise(config: Config, names: Sequence[str]) -> None:
     """Say where the new keys of clients and of the operator have to go."""
     from replica_manager.config.paths import key_directory
     from replica_manager.config.signing_files import party_directory
@@ -107,7 +107,7 @@ def _advise(config: "Config", names: Sequence[str]) -> None:
         click.echo(f"the new key is in {party_directory(key_directory(config), name)}: {step}", err=True)
 
 
-def _load_with_membership(settings: Settings) -> "Config":
+def _load_with_membership(settings: Settings) -> Config:
     from replica_manager.admin.fault_model import fault_model
     from replica_manager.deploy.machine.mode_change import require_compatible_mode
 

@@ -146,7 +146,7 @@ class SpareGroup(click.Group):
             code = ExitCode.USAGE
         except click.ClickException as error:
             code = _report(error)
-        except (click.exceptions.Abort, KeyboardInterrupt):
+        except click.exceptions.Abort, KeyboardInterrupt:
             click.echo("interrupted", err=True)
             code = ExitCode.INTERRUPTED
         except Exception as error:  # noqa: BLE001  (top-level handler)
@@ -159,7 +159,7 @@ class SpareGroup(click.Group):
         sys.exit(int(code))
 
 
-def _plugins() -> Mapping[str, "EntryPoint"]:
+def _plugins() -> Mapping[str, EntryPoint]:
     """Return the commands that installed packages register, by name. A plug-in cannot replace a built-in command."""
     from importlib.metadata import entry_points
 
@@ -178,7 +178,7 @@ def _report(error: Exception) -> ExitCode:
     """Print the error and its hint, and return the exit code."""
     try:
         from replica_manager.cli.failures import failure_of
-    except (OSError, ImportError, MemoryError):  # the process is out of descriptors or memory
+    except OSError, ImportError, MemoryError:  # the process is out of descriptors or memory
         click.echo(f"error: {error}", err=True)
         return ExitCode.ERROR
     failure = failure_of(error)

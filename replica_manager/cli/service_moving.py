@@ -20,7 +20,7 @@ _FILE = DataPath(path_type=Path, dir_okay=False)
 _DIRECTORY = DataPath(path_type=Path, file_okay=False)
 
 
-def _split_commands(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> "Commands":
+def _split_commands(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> Commands:
     try:
         commands = [shlex.split(value) for value in values]
     except ValueError as error:
@@ -61,11 +61,11 @@ def import_command(
     sql: tuple[str, ...],
     files: tuple[str, ...],
     redis: tuple[str, ...],
-    commands: "Commands",
+    commands: Commands,
     state: Path | None,
     fresh: bool,
     yes: bool,
-    options: "Options",
+    options: Options,
 ) -> int:
     """Start a new cell with the data of an existing site.
 
@@ -138,7 +138,7 @@ def dump(
 @_image_option
 @config_option
 @click.pass_obj
-def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", image: str) -> int:
+def migrate(settings: Settings, old: Path, new: Path, commands: Commands, image: str) -> int:
     """Migrate a state file to the configured image.
 
     Reads the state file OLD and writes the state file NEW. No cell is changed. Without --run, the management command
@@ -166,10 +166,10 @@ def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", imag
 @click.pass_context
 def upgrade(
     context: click.Context,
-    commands: "Commands",
+    commands: Commands,
     keep_in: Path | None,
     cancel: bool,
-    options: "Options",
+    options: Options,
     yes: bool,
     dry_run: bool,
 ) -> int:

@@ -114,7 +114,7 @@ def _image(sources: tuple[str, ...]) -> str:
     return ""
 
 
-def _announce(directory: Path, site: "NewSite", connect: list[str], placement: "Placement | None" = None) -> int:
+def _announce(directory: Path, site: NewSite, connect: list[str], placement: Placement | None = None) -> int:
     for path in site.files:
         click.echo(f"created {path}")
     for path in site.missing_secrets:

@@ -112,7 +112,7 @@ def shell(
 @contextlib.contextmanager
 def _instance(
     settings: Settings, place: Path, directory: Path | None, *, needs_http: bool
-) -> Iterator[tuple["Site", "Instance"]]:
+) -> Iterator[tuple[Site, Instance]]:
     from replica_manager.services.instance import Instance
     from replica_manager.services.site import open_site
 
@@ -125,7 +125,7 @@ def _instance(
         yield site, instance
 
 
-def _require_wrapped(site: "Site") -> None:
+def _require_wrapped(site: Site) -> None:
     from replica_manager.services.errors import ServiceError
 
     if site.description.nfs is not None:
@@ -135,7 +135,7 @@ def _require_wrapped(site: "Site") -> None:
         )
 
 
-def _require_http(site: "Site") -> None:
+def _require_http(site: Site) -> None:
     from replica_manager.services.errors import ServiceError
 
     if name := site.description.served_database:
@@ -164,7 +164,7 @@ def _print_log(console: str, request_offset: int, is_full: bool) -> None:
     _print_stderr(f"\n{title}\n" + "".join(f"  {line}\n" for line in lines))
 
 
-def _print_stray_files(instance: "Instance") -> None:
+def _print_stray_files(instance: Instance) -> None:
     from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_description
     from replica_manager.state.moving import state_paths
 

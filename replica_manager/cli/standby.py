@@ -37,7 +37,7 @@ def standby() -> None:
 @plan_options
 @click.pass_obj
 def create(
-    settings: Settings, place: Path, waits: bool, fresh: bool, options: "Options", yes: bool, dry_run: bool
+    settings: Settings, place: Path, waits: bool, fresh: bool, options: Options, yes: bool, dry_run: bool
 ) -> int:
     """Start a standby from a backup of this cell.
 
@@ -77,7 +77,7 @@ def follow(settings: Settings, place: Path) -> int:
 @config_option
 @plan_options
 @click.pass_obj
-def promote(settings: Settings, place: Path, accept_loss: bool, options: "Options", yes: bool, dry_run: bool) -> int:
+def promote(settings: Settings, place: Path, accept_loss: bool, options: Options, yes: bool, dry_run: bool) -> int:
     """Make the standby serve in place of this cell.
 
     If this cell can be reached, its writes are stopped and copied first, and nothing is lost. It can return only as a
@@ -95,7 +95,7 @@ def promote(settings: Settings, place: Path, accept_loss: bool, options: "Option
 @config_option
 @plan_options
 @click.pass_obj
-def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_run: bool) -> int:
+def detach(settings: Settings, force: bool, options: Options, yes: bool, dry_run: bool) -> int:
     """Let this cell go on without its standby.
 
     Replies stop waiting, and the standby can no longer be promoted. It need not be reachable.
@@ -106,7 +106,7 @@ def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_r
     return ExitCode.OK
 
 
-def _cells(settings: Settings, place: Path) -> "Cells":
+def _cells(settings: Settings, place: Path) -> Cells:
     from replica_manager.admin.fault_model import fault_model
     from replica_manager.config.loader import load
     from replica_manager.proxy_startup.standby import sockets_of

@@ -105,7 +105,7 @@ def replicas(settings: Settings, output: str, is_all: bool = False) -> int:
     return _exit_code(view)
 
 
-def _show_status(view: "CellView", output: str, is_all: bool, *, indent: int | None) -> "FrontStatus | None":
+def _show_status(view: CellView, output: str, is_all: bool, *, indent: int | None) -> FrontStatus | None:
     """Print the status, and return that of the front."""
     from replica_manager.cli.views import status_document
 
@@ -117,13 +117,13 @@ def _show_status(view: "CellView", output: str, is_all: bool, *, indent: int | N
     return front
 
 
-def _tables(view: "CellView", front: "FrontStatus | None", is_all: bool) -> Any:
+def _tables(view: CellView, front: FrontStatus | None, is_all: bool) -> Any:
     from replica_manager.cli.views import status_tables
 
     return status_tables(view, is_all=is_all, front_lines=front.lines() if front else ())
 
 
-def _front(view: "CellView") -> "FrontStatus | None":
+def _front(view: CellView) -> FrontStatus | None:
     if not view.config.front.is_enabled:
         return None
     from replica_manager.deploy.hosts.front.status import look_at_front
@@ -151,7 +151,7 @@ def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
             time.sleep(interval_s)
 
 
-def _exit_code(view: "CellView") -> ExitCode:
+def _exit_code(view: CellView) -> ExitCode:
     if view.is_timeout or view.state == "unknown":
         return ExitCode.TIMEOUT
     codes = {"serving": ExitCode.OK, "standby": ExitCode.OK, "degraded": ExitCode.DEGRADED}

@@ -34,7 +34,7 @@ class FittedTable:
         lines += self._blocks(options.max_width) if widths is None else shown._grid(widths)
         yield from _render(lines, console)
 
-    def _narrower(self) -> "FittedTable":
+    def _narrower(self) -> FittedTable:
         kept = [index for index, heading in enumerate(self.columns) if heading != self.optional[-1]]
         columns, rows = [self.columns[index] for index in kept], [[row[index] for index in kept] for row in self.rows]
         return replace(self, columns=columns, rows=rows, optional=self.optional[:-1])

@@ -30,7 +30,7 @@ class Terminal:
     yes: bool
     dry_run: bool = False
 
-    def checked_config(self) -> "Config":
+    def checked_config(self) -> Config:
         return checked_config(self.settings.path)
 
     def confirm(self, plan: Sequence[str], *, needs_answer: bool = True) -> bool:
@@ -45,7 +45,7 @@ class Terminal:
     def wrapped_progress(self) -> Callable[[str], None]:
         return wrapped_progress()
 
-    def build_progress(self) -> Callable[["BuildProgress"], None]:
+    def build_progress(self) -> Callable[[BuildProgress], None]:
         from replica_manager.cli.image import ProgressLine
 
         return ProgressLine().show
@@ -59,7 +59,7 @@ class Terminal:
     def usage_error(self, message: str) -> Exception:
         return click.UsageError(message)
 
-    def deployment(self, options: "Options | None" = None) -> "Deployment":
+    def deployment(self, options: Options | None = None) -> Deployment:
         """Return the deployment of the cell that the command names."""
         from replica_manager.deploy import deployment_of
         from replica_manager.deploy.interface import Options
@@ -72,7 +72,7 @@ def exit_code(is_healthy: bool) -> int:
     return ExitCode.OK if is_healthy else ExitCode.DEGRADED
 
 
-def findings_of(path: Path) -> "list[Finding]":
+def findings_of(path: Path) -> list[Finding]:
     """Check a cell file against this machine and its images."""
     from replica_manager.admin.checks.preflight import check as check_file
     from replica_manager.hypervisor.boot_image import image_problem
@@ -80,7 +80,7 @@ def findings_of(path: Path) -> "list[Finding]":
     return check_file(path, image_problem)
 
 
-def checked_config(path: Path) -> "Config":
+def checked_config(path: Path) -> Config:
     """Return the configuration and print its warnings.
 
     Raises:

@@ -122,7 +122,7 @@ def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence
     return Group(*parts)
 
 
-def _confirmed_lines(facts: "Facts | None") -> list[str]:
+def _confirmed_lines(facts: Facts | None) -> list[str]:
     """Return what `f + 1` servers of a cell with `pbft` or `rebft` confirm."""
     if not facts:
         return []

@@ -167,7 +167,7 @@ class FailoverClient:
         new_buffer: NewBuffer = MemoryBuffer,
         dial: Dial | None = None,
         on_ordered: Callable[[bytes, int], None] | None = None,
-        new_front: "Callable[[Callable[[ToServer], None]], FrontLink] | None" = None,
+        new_front: Callable[[Callable[[ToServer], None]], FrontLink] | None = None,
     ) -> None:
         """Create a client. Start it with `open` or `async with`.
 
@@ -277,7 +277,7 @@ class FailoverClient:
 
     # -- coroutine interface -----------------------------------------------------------------------------------
 
-    async def open_session(self) -> "ClientSession":
+    async def open_session(self) -> ClientSession:
         """Open a session with a new client id.
 
         Raises:
@@ -301,7 +301,7 @@ class FailoverClient:
         self.submit(client, payload, lambda outcome, reply: _resolve(future, (outcome, reply)))
         return await self._awaited(future)
 
-    async def _awaited(self, future: "asyncio.Future[ResultT]") -> ResultT:
+    async def _awaited(self, future: asyncio.Future[ResultT]) -> ResultT:
         self._waiting.add(future)
         try:
             return await future
@@ -453,6 +453,6 @@ class ClientSession:
         return await self._client.decision(self.client_id, payload)
 
 
-def _resolve(future: "asyncio.Future[ResultT]", result: ResultT) -> None:
+def _resolve[ResultT](future: asyncio.Future[ResultT], result: ResultT) -> None:
     if not future.done():
         future.set_result(result)

@@ -49,7 +49,7 @@ class FramedClient(asyncio.Protocol):
         self._out: list[bytes] = []
 
     @classmethod
-    async def connect(cls, host: str, port: int) -> "FramedClient":
+    async def connect(cls, host: str, port: int) -> FramedClient:
         """Connect to a server's framed-protocol port.
 
         Raises:

@@ -197,7 +197,7 @@ class NfsClient:
         reply = self._call(procedure, _opaque(directory, name) + arguments)
         return reply.opaque() if reply.word() else self.lookup(directory, name)
 
-    def _call(self, procedure: str, arguments: bytes) -> "_Reply":
+    def _call(self, procedure: str, arguments: bytes) -> _Reply:
         """Return a successful reply, positioned after its status."""
         self._xid = (self._xid + 1) % 2**32
         # A call (0) of RPC version 2, to version 3 of the program.
@@ -263,7 +263,7 @@ class _Reply(io.BytesIO):
         size = self.word()
         return _exactly(self, size + -size % 4)[:size]
 
-    def skip_optional(self, layout: str) -> "_Reply":
+    def skip_optional(self, layout: str) -> _Reply:
         """Skip attributes that the server may leave out: a `fattr3` has 84 bytes, and a `wcc_attr` 24."""
         if self.word():
             self.take(layout)

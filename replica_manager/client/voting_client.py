@@ -113,7 +113,7 @@ class Credentials:
     trust: Trust = Trust()  # noqa: RUF009
 
     @classmethod
-    def read(cls, directory: Path, name: str) -> "Credentials":
+    def read(cls, directory: Path, name: str) -> Credentials:
         """Read the files of the client `name` from a key directory.
 
         Raises:

@@ -37,7 +37,7 @@ def decode(values: Mapping[str, Any], report: Report) -> Config:
     return decode_as(Config, values, report)
 
 
-def decode_as(document: type[Section], values: Mapping[str, Any], report: Report) -> Section:
+def decode_as[Section: msgspec.Struct](document: type[Section], values: Mapping[str, Any], report: Report) -> Section:
     """Like `decode`, for a file whose schema class is `document`."""
     report.document = document
     return _decode_section(document, values, (), report)
@@ -91,7 +91,9 @@ def _strip_meta(wanted: Any) -> tuple[Any, Meta | None]:
     return wanted, None
 
 
-def _decode_section(section: type[Section], values: Any, path: KeyPath, report: Report) -> Section:
+def _decode_section[Section: msgspec.Struct](
+    section: type[Section], values: Any, path: KeyPath, report: Report
+) -> Section:
     if not isinstance(values, dict):
         header = f"[[{_dotted(path)}]]" if isinstance(path[-1], int) else f"[{_dotted(path)}]"
         found = "double brackets" if _is_list_of_tables(values) else _show(values)
@@ -153,7 +155,9 @@ def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> Non
             _report_wrong(element_type, element, (*path, key), report)
 
 
-def _decode_list(section: type[Section], value: Any, path: KeyPath, report: Report) -> list[Section]:
+def _decode_list[Section: msgspec.Struct](
+    section: type[Section], value: Any, path: KeyPath, report: Report
+) -> list[Section]:
     if not isinstance(value, list):
         report.error(path, f"expected one section per {path[-1]}", f"write [[{_dotted(path)}]] with double brackets")
         report.taint(path)

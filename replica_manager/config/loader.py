@@ -53,7 +53,7 @@ class FileWatch:
             if stamp == self._stamp or not self._path.is_file():
                 return None
             config = load(self._path)
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             return None
         return config if config.cell.name == self._cell else None
 
@@ -85,7 +85,7 @@ def _parse(text: str) -> tuple[dict[str, Any], Report]:
     """Return the values in `text`, and a report with their line numbers and with the syntax errors."""
     try:
         return load_toml(text), Report(positions=find_positions(text))
-    except (tomllib.TOMLDecodeError, TooComplex):
+    except tomllib.TOMLDecodeError, TooComplex:
         from replica_manager.config.syntax import parse
 
         parsed = parse(text, Config)

@@ -41,7 +41,7 @@ class CellPaths:
     runtime_dir: Path
 
     @classmethod
-    def of(cls, config: Config) -> "CellPaths":
+    def of(cls, config: Config) -> CellPaths:
         """Return the paths of a loaded (complete) configuration."""
         return cls(Path(config.cell.state_dir), Path(config.cell.runtime_dir))
 
@@ -250,7 +250,7 @@ def is_marked(directory: Path) -> bool:
     mark = directory / OWNER_MARK
     try:
         mark.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except OSError as error:
         hint = "check whether its disk has failed; `spare deploy --stop` still stops the cell"

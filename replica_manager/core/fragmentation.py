@@ -70,7 +70,7 @@ class _Queued(NamedTuple):
     keeps_order: bool
 
     @classmethod
-    def of(cls, entry: CellEntry, parts: list[bytes]) -> "_Queued":
+    def of(cls, entry: CellEntry, parts: list[bytes]) -> _Queued:
         timestamp_us = entry.timestamp_us if isinstance(entry, Request) else 0
         return cls(parts, sum(map(len, parts)), timestamp_us, _keeps_order(b"".join(parts[:2])))
 

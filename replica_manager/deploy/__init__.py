@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from replica_manager.deploy.interface import Deployment, Operator, Options
 
 
-def deployment_of(config: "Config", operator: "Operator", options: "Options") -> "Deployment":
+def deployment_of(config: Config, operator: Operator, options: Options) -> Deployment:
     """Return the deployment that the cell file describes. Only its own kind's modules are loaded."""
     if config.cell.kind == "hosts":
         from replica_manager.deploy.hosts.implementation import Hosts

@@ -54,7 +54,7 @@ class Operator(Protocol):
     def wrapped_progress(self) -> Reporter:
         """Like `progress`, for long texts."""
 
-    def build_progress(self) -> Callable[["BuildProgress"], None]:
+    def build_progress(self) -> Callable[[BuildProgress], None]:
         """Like `progress`, for the build of an image."""
 
     def show(self, line: str) -> None:
@@ -100,7 +100,7 @@ class Deployment(Protocol):
         """Return whether `replace_state` would give up an existing state. Without `fresh`, this may refuse instead."""
 
     def replace_state(
-        self, state: "ImportedState", prepare_stop: PrepareStop, *, fresh: bool, pause_id: str = ""
+        self, state: ImportedState, prepare_stop: PrepareStop, *, fresh: bool, pause_id: str = ""
     ) -> bool:
         """Start the cell with a state file that has been checked, and compare its domains with the file.
 
@@ -128,8 +128,8 @@ class Deployment(Protocol):
         """Return a context in which the servers that the cell file adds are running."""
 
     def read_logs(
-        self, query: "LogQuery", on_host: Callable[[str, str], None], *, is_following: bool
-    ) -> tuple[Iterable["LogEntry"], list[str]]:
+        self, query: LogQuery, on_host: Callable[[str, str], None], *, is_following: bool
+    ) -> tuple[Iterable[LogEntry], list[str]]:
         """Return the output of the cell's processes, and the hosts that it comes from.
 
         `on_host` gets a host and the reason why its logs cannot be read, or an empty string when they can again.

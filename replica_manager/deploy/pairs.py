@@ -144,7 +144,7 @@ def detach(primary: Config, operator: Operator, options: Options, *, force: bool
         if own := records_of(primary).own:
             try:
                 standby = other_cell(primary, own)
-            except (ConfigError, StandbyError):
+            except ConfigError, StandbyError:
                 report(f"warning: {own.standby_file} cannot be read; never promote that cell from another workstation")
         cells = Cells(primary, standby, report)
         pair, doubt = decisions.check_detach(cells, force=force)

@@ -290,7 +290,7 @@ def _write(config: Config, upgrade: Upgrade) -> None:
     replace_file(upgrade_record(config), msgspec.json.encode(upgrade))
 
 
-def _call_servers(config: Config, call: Call[T], what: str, hint: str) -> list[T]:
+def _call_servers[T](config: Config, call: Call[T], what: str, hint: str) -> list[T]:
     """Call all servers at once, and return their answers. Raise `DeployError` unless each has answered."""
     answers, errors = ask_all(config, call, timeout_s=CALL_S, limit_s=CALL_S)
     if any(isinstance(error, RequestRefused) and error.code == "not_found" for error in errors.values()):

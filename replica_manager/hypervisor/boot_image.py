@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from images.programs import Program
 
 
-def boot_image(config: Config, server: int, wanted: str) -> "Image":
+def boot_image(config: Config, server: int, wanted: str) -> Image:
     """Return the image that `server` boots.
 
     If `[approval] public_key` is set, the image must be approved, and a bare name selects the newest image that is
@@ -59,7 +59,7 @@ def image_name(config: Config, server: int, wanted: str) -> str:
     return program_image(config, wanted).image_id
 
 
-def program_image(config: Config, wanted: str) -> "Program":
+def program_image(config: Config, wanted: str) -> Program:
     """Return the program image that a child process runs, after verifying its files.
 
     Raises:
@@ -72,7 +72,7 @@ def program_image(config: Config, wanted: str) -> "Program":
     return program
 
 
-def image_of_disk(config: Config, server: int, disk: Path) -> "Image":
+def image_of_disk(config: Config, server: int, disk: Path) -> Image:
     """Return the base image of `disk`, for a domain that restarts with its existing disk.
 
     A copy-on-write disk is valid only on the exact image that it was created from, which may not be the newest image of
@@ -98,14 +98,14 @@ def image_of_disk(config: Config, server: int, disk: Path) -> "Image":
     return image
 
 
-def open_catalog(config: Config) -> "Catalog":
+def open_catalog(config: Config) -> Catalog:
     """Return the image catalog in `[hypervisor] image_dir`."""
     from images.catalog import Catalog  # imported late: a cell of child processes needs no images
 
     return Catalog(Path(config.hypervisor.image_dir))
 
 
-def _read_ledger(config: Config, catalog: "Catalog") -> "Ledger":
+def _read_ledger(config: Config, catalog: Catalog) -> Ledger:
     # Imported late, because it loads a cryptography library that uses 12 MiB.
     from images.approval_files import read_ledger
 

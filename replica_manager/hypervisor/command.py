@@ -28,7 +28,7 @@ def wrapper_environment(command: Sequence[str], runtime: Path) -> dict[str, str]
     return {"PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(link.parent))))}
 
 
-def with_program(command: Iterable[str], program: "Program | None") -> Iterator[str]:
+def with_program(command: Iterable[str], program: Program | None) -> Iterator[str]:
     """Yield the words of a command, with `{program}` replaced by the directory of the program image."""
     directory = "" if program is None else str(program.directory)
     for word in command:

@@ -100,7 +100,7 @@ def _versions(sources: Sequence[Path]) -> list[object]:
             status = path.lstat()
             versions.append((path, status.st_ino, status.st_size, status.st_ctime_ns))
             paths += sorted(path.iterdir()) if stat.S_ISDIR(status.st_mode) else ()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             versions.append(path)
     return versions
 

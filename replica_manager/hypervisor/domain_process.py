@@ -54,7 +54,7 @@ def stat_fields(pid: int) -> list[str]:
     try:
         # The command name is in parentheses and may contain any character.
         return _read_counters(pid, "stat").rpartition(b")")[2].decode().split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 
@@ -92,7 +92,7 @@ def namespace_pids(pid: int) -> list[int]:
     """Return a process's PID in each of its PID namespaces, outermost first. Empty if the process does not exist."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
     return [int(number) for line in lines if line.startswith("NSpid:") for number in line.split()[1:]]
 

@@ -120,7 +120,7 @@ def reap_machines(watched: Container[int] = ()) -> int:
 def _name_of(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

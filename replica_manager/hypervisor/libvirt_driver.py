@@ -285,20 +285,20 @@ class LibvirtConnection:
         with suppress(libvirt.libvirtError):
             self._lookup(name).undefine()
 
-    def _require(self) -> "libvirt.virConnect":
+    def _require(self) -> libvirt.virConnect:
         if self._connection is None:
             raise HypervisorUnavailable(f"The hypervisor at {self.uri} is not open.")
         return self._connection
 
-    def _lookup(self, name: str) -> "libvirt.virDomain":
+    def _lookup(self, name: str) -> libvirt.virDomain:
         return self._require().lookupByName(name)
 
 
-_embedded_connection: "libvirt.virConnect | None" = None
+_embedded_connection: libvirt.virConnect | None = None
 """The process's connection to its embedded driver, once opened."""
 
 
-def _open(uri: str) -> "libvirt.virConnect":
+def _open(uri: str) -> libvirt.virConnect:
     """Open a connection, or reuse the existing one to the embedded driver.
 
     The embedded driver cannot switch to another root. libvirt also registers it again for each connection, and fails
@@ -313,7 +313,7 @@ def _open(uri: str) -> "libvirt.virConnect":
     return _embedded_connection
 
 
-def _machines_of(domains: "list[libvirt.virDomain]") -> Iterator[Machine]:
+def _machines_of(domains: list[libvirt.virDomain]) -> Iterator[Machine]:
     for domain in domains:
         try:
             state, reason = domain.state()
@@ -325,7 +325,7 @@ def _machines_of(domains: "list[libvirt.virDomain]") -> Iterator[Machine]:
         yield Machine(domain.name(), domain.UUIDString(), _STATE_OF.get(state, DomainState.STOPPED), is_disk_full)
 
 
-def _state(domain: "libvirt.virDomain") -> DomainState:
+def _state(domain: libvirt.virDomain) -> DomainState:
     return _STATE_OF.get(domain.state()[0], DomainState.STOPPED)
 
 
@@ -366,7 +366,7 @@ def _report_close(_connection: object, reason: int, on_lost: Callable[[str], Non
 
 
 def _report_lifecycle(
-    _connection: object, domain: "libvirt.virDomain", event: int, detail: int, on_lifecycle: LifecycleCallback
+    _connection: object, domain: libvirt.virDomain, event: int, detail: int, on_lifecycle: LifecycleCallback
 ) -> None:
     state = _STATE_AFTER.get(event)
     if state is not None:

@@ -24,7 +24,7 @@ def open_libvirt(
     config: Config,
     server_id: int,
     paths: CellPaths,
-    on_acceleration: "OnChoice | None" = None,
+    on_acceleration: OnChoice | None = None,
     record_event: Callable[..., object] | None = None,
 ) -> LibvirtHypervisor:
     """Return the server's libvirt driver. The caller must still call its `open`."""
@@ -45,7 +45,7 @@ def open_libvirt(
     return LibvirtHypervisor(options, machines, restorer=restorer, record_event=record_event)
 
 
-def saved_place(config: Config, server_id: int, paths: CellPaths) -> "SavedPlace":
+def saved_place(config: Config, server_id: int, paths: CellPaths) -> SavedPlace:
     """Return where a server keeps saved machines. Only the servers of one-machine cells share them.
 
     With approvals, write access to the catalog must not suffice to run code, so the digests are kept elsewhere.
@@ -58,8 +58,8 @@ def saved_place(config: Config, server_id: int, paths: CellPaths) -> "SavedPlace
 
 
 def acceleration_chooser(
-    wanted: Literal["auto", "kvm", "tcg"], image_dir: Path, on_choice: "OnChoice | None" = None
-) -> "AccelerationChooser":
+    wanted: Literal["auto", "kvm", "tcg"], image_dir: Path, on_choice: OnChoice | None = None
+) -> AccelerationChooser:
     """Return a chooser that shares its probe result with all processes that use `image_dir`."""
     from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser
 
@@ -96,5 +96,5 @@ def libvirt_options(config: Config, server_id: int, paths: CellPaths) -> Libvirt
     )
 
 
-async def _test_type(_kernel: Path) -> "DomainType":
+async def _test_type(_kernel: Path) -> DomainType:
     return "test"

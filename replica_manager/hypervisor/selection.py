@@ -31,7 +31,7 @@ def open_hypervisor(
     config: Config,
     server_id: int,
     paths: CellPaths | None = None,
-    on_acceleration: "OnChoice | None" = None,
+    on_acceleration: OnChoice | None = None,
     record_event: Callable[..., object] | None = None,
 ) -> Hypervisor:
     """Return the driver that `[hypervisor]` selects. The caller must still call its `open`.

@@ -41,11 +41,11 @@ def read_status(file: Path) -> CertificateStatus | None:
         # Another user owns the file, and could put a link or a pipe there.
         with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as reader:
             return msgspec.json.decode(reader.read(STATUS_BYTES_MAX) or b"", type=CertificateStatus)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return None
 
 
-def certificate_metrics(status: CertificateStatus | None) -> Iterator["Metric"]:
+def certificate_metrics(status: CertificateStatus | None) -> Iterator[Metric]:
     """Yield the gauges. Without a certificate, they have no value."""
     from prometheus_client.core import GaugeMetricFamily
 

@@ -56,7 +56,7 @@ TakeOfSession = Callable[[Request | Authenticated], None]
 class FramedConnection(Connection):
     """One client connection; a `ReplySink`."""
 
-    def __init__(self, listener: "FramedListener") -> None:
+    def __init__(self, listener: FramedListener) -> None:
         super().__init__(listener)
         self._listener = listener
         self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX, listener.door.new_buffer)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from replica_manager.config.schema import Config
 from replica_manager.intake.arrival import PARTIAL_MS_MAX, Arrival, HeldBytes
@@ -41,7 +41,7 @@ class FrontDoor:
     body_bytes_per_s_min: int = 0
 
     @classmethod
-    def of(cls, config: Config, new_buffer: NewBuffer = MemoryBuffer) -> "FrontDoor":
+    def of(cls, config: Config, new_buffer: NewBuffer = MemoryBuffer) -> FrontDoor:
         """Build the settings from a validated configuration.
 
         Raises:
@@ -85,7 +85,7 @@ class Connection(asyncio.Protocol):
 
     _writer: PacedWriter
 
-    def __init__(self, listener: "ClientListener[Any]") -> None:
+    def __init__(self, listener: ClientListener[Any]) -> None:
         self._on_rejected = listener.on_rejected
         self._transport: asyncio.Transport | None = None
         self._arrival = Arrival(listener.held)
@@ -132,7 +132,7 @@ class Connection(asyncio.Protocol):
 ConnectionT = TypeVar("ConnectionT", bound=Connection)
 
 
-class ClientListener(Generic[ConnectionT]):
+class ClientListener[ConnectionT: Connection]:
     """The open connections of a listener, and the limits that they share."""
 
     def __init__(

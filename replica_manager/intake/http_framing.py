@@ -122,7 +122,7 @@ class HttpFramer:
         self.wants_continue = False
         return request
 
-    def _begin(self) -> "_Request | None":
+    def _begin(self) -> _Request | None:
         """Consume and parse the next request's head. Return None if it is incomplete."""
         buffer = self._buffer
         if (empty := _EMPTY_LINES.match(buffer)) is not None:  # RFC 9112 section 2.2: ignored before a request line

@@ -58,7 +58,7 @@ class RequestObserver(Protocol):
 class HttpConnection(Connection):
     """One client connection; a `ReplySink`."""
 
-    def __init__(self, listener: "HttpListener") -> None:
+    def __init__(self, listener: HttpListener) -> None:
         super().__init__(listener)
         self._listener = listener
         self._framer = HttpFramer(

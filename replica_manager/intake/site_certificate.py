@@ -135,7 +135,7 @@ def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datet
     return context, leaf.not_valid_before_utc, leaf.not_valid_after_utc, _end_point_hash(leaf)
 
 
-def _end_point_hash(leaf: "x509.Certificate") -> bytes:
+def _end_point_hash(leaf: x509.Certificate) -> bytes:
     """Return the channel binding of RFC 5929, section 4.1. It is empty if that is undefined, as for Ed25519."""
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.hashes import SHA256

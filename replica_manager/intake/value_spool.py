@@ -33,7 +33,7 @@ class ValueSpool:
         self._mappings: list[weakref.ref[mmap.mmap]] = []
         """The live mappings. A background thread releases their pages for as long as this list is not empty."""
 
-    def new_buffer(self) -> "FileBuffer":
+    def new_buffer(self) -> FileBuffer:
         """Return an empty buffer."""
         return FileBuffer(self)
 

@@ -9,7 +9,7 @@ import inspect
 import typing
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import cached_property
-from typing import Annotated, Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar
+from typing import Annotated, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -33,7 +33,7 @@ RULES: dict[str, Rule] = {}
 """The access rule of each method of `Control`, by name."""
 
 
-class Call(Generic[ResultT_co]):
+class Call[ResultT_co]:
     """A method with its arguments, ready to be sent."""
 
     def __init__(self, name: str, parameters: dict[str, Any], result_type: Any) -> None:
@@ -49,7 +49,7 @@ class Call(Generic[ResultT_co]):
         return result
 
 
-class Method(Generic[ParametersP, ResultT]):
+class Method[**ParametersP, ResultT]:
     """One declared method. Calling it returns a `Call`."""
 
     def __init__(self, name: str, declaration: Callable[..., object], *, is_strict: bool) -> None:
@@ -96,7 +96,7 @@ class Method(Generic[ParametersP, ResultT]):
         return msgspec.defstruct(self.name, fields, kw_only=True, forbid_unknown_fields=self._is_strict)
 
 
-def checked_parameters(parameters: object, kind: type[ResultT], context: str) -> ResultT:
+def checked_parameters[ResultT](parameters: object, kind: type[ResultT], context: str) -> ResultT:
     """Return the parameters of a request as a `kind`. Raises `RequestRefused`, whose message starts with `context`."""
     try:
         return msgspec.convert(parameters, kind, str_keys=True)

@@ -110,7 +110,7 @@ class Health:
         """Return the conditions that have `effect`."""
         return [condition for condition in self.conditions if condition.effect is effect]
 
-    def with_warnings(self, warnings: Iterable[Condition]) -> "Health":
+    def with_warnings(self, warnings: Iterable[Condition]) -> Health:
         """Return this health with further conditions, which do not change the state."""
         return Health(self.state, self.faults_tolerated_now, (*self.conditions, *warnings))
 
@@ -144,6 +144,6 @@ class ClockReading(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
     is_steady: bool
     """Whether the sender knows that its clock has not stepped since it was last trusted."""
 
-    def answered_at(self, wall_us: int) -> "ClockReading":
+    def answered_at(self, wall_us: int) -> ClockReading:
         """Return a witness's reply. A witness does not watch its clock for steps, so it never claims a steady one."""
         return ClockReading(wall_us, self.wall_us - wall_us, is_steady=False)

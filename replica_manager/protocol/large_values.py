@@ -109,7 +109,7 @@ def is_equal(one: bytes, other: bytes) -> bool:
     return all(left == right for left, right in zip(pieces_of(one), pieces_of(other), strict=True))
 
 
-def decode_in_place(decode: Callable[[bytes], StructT], data: bytes) -> StructT:
+def decode_in_place[StructT: msgspec.Struct](decode: Callable[[bytes], StructT], data: bytes) -> StructT:
     """Decode a tagged, array-like struct; its large byte strings are views of `data` instead of copies.
 
     Raises:

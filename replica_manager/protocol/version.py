@@ -46,7 +46,7 @@ class VersionRange(NamedTuple):
     oldest: int
     newest: int
 
-    def common_with(self, other: "VersionRange") -> int | None:
+    def common_with(self, other: VersionRange) -> int | None:
         """Return the newest version that both ends support; None if there is none."""
         version = min(self.newest, other.newest)
         return version if version >= max(self.oldest, other.oldest) else None

@@ -43,7 +43,7 @@ class ClientPool:
 class _Client:
     """One client id of the cell, which has one request at a time."""
 
-    def __init__(self, port: IntakePort, idle: list["_Client"]) -> None:
+    def __init__(self, port: IntakePort, idle: list[_Client]) -> None:
         self._port, self._idle = port, idle
         self._id: ClientId | None = None
         self._number = 0

@@ -97,7 +97,7 @@ class _AwaitingAdmission(asyncio.Protocol):
         try:
             for body in self._splitter.feed(data):
                 self._end(msgspec.msgpack.decode(body, type=Admission).refusal)
-        except (FramedError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except FramedError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             self._end("it does not speak the framed protocol")
 
     def connection_lost(self, exc: Exception | None) -> None:

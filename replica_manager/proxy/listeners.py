@@ -70,7 +70,7 @@ class BaseProxy:
 
     port: CountingPort
 
-    def __init__(self, door: FrontDoor, tell: Callable[[str], None], monitor: "ProxyMonitor | None") -> None:
+    def __init__(self, door: FrontDoor, tell: Callable[[str], None], monitor: ProxyMonitor | None) -> None:
         """`tell` receives log lines for the operator."""
         self._monitor = monitor
         self._on_ordered = monitor.on_ordered if monitor and monitor.access_log else None
@@ -125,7 +125,7 @@ class BaseProxy:
         """Return the number of connected servers, and why requests cannot be answered through them, if that is so."""
         raise NotImplementedError
 
-    def _state(self) -> "ProxyState":
+    def _state(self) -> ProxyState:
         from replica_manager.proxy.monitor import ProxyState
 
         count, problem = self._links()
@@ -191,7 +191,7 @@ class BaseProxy:
         """Make `serve` shut down."""
         self._ended.set()
 
-    def _on_work_ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_work_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             self.stop()  # `_serve` raises the exception.
 

@@ -42,7 +42,7 @@ class ProxySettings:
     """Follows servers that move. Without it, `addresses` are fixed."""
     gateway: GatewayHooks | None = None
     dial: Dial = dial_plain
-    monitor: "ProxyMonitor | None" = None
+    monitor: ProxyMonitor | None = None
     postgres: PostgresSettings | None = None
     parts: Sequence[object] = ()
     """The settings of further parts; see `listeners.PARTS`. `gateway` and `postgres` may be given here instead."""
@@ -105,7 +105,7 @@ class FailoverProxy(BaseProxy):
         return f"{super()._summary()}; {self._client.core.repeated} retries, {self.port.opened} client ids{checked}"
 
 
-def _front_links(parts: Sequence[object]) -> "Callable[[Callable[[ToServer], None]], FrontLink] | None":
+def _front_links(parts: Sequence[object]) -> Callable[[Callable[[ToServer], None]], FrontLink] | None:
     """Return what opens a session for checked requests. A session speaks for all parts, so they need the same key."""
     keys = {part.key for part in parts if isinstance(part, (PostgresSettings, NfsSettings))}
     if len(keys) != 1:

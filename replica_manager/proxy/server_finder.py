@@ -114,7 +114,7 @@ class ServerFinder:
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 return await list_servers(self.addresses[server], self._dial)
-        except (ConnectionResetError, EOFError, ValueError):
+        except ConnectionResetError, EOFError, ValueError:
             self._paused_until_s[server] = time.monotonic() + OLD_RELEASE_PAUSE_S
         except OSError:
             self._silent.add(server)  # not logged: the failover client reports an unreachable server

@@ -48,7 +48,7 @@ class VotingProxySettings:
     keys: Path | None = None
     """The key directory, if it is not the cell's."""
     gateway: GatewayHooks | None = None
-    monitor: "ProxyMonitor | None" = None
+    monitor: ProxyMonitor | None = None
     postgres: PostgresSettings | None = None
     parts: Sequence[object] = ()
     """The settings of further parts; see `listeners.PARTS`. `gateway` and `postgres` may be given here instead."""
@@ -78,7 +78,7 @@ class VotingProxy(BaseProxy):
             settings.monitor.early_count = lambda: self._client.core.early_count
             settings.monitor.is_standby = lambda: self._client.membership.pairing.role is Role.STANDBY
 
-    def _create_client(self, voting: VotingSettings) -> "VotingClient | PairedClient":
+    def _create_client(self, voting: VotingSettings) -> VotingClient | PairedClient:
         """Return the client that takes the requests. Also set `_cells`, and `_client` for the serving cell."""
         settings, config = self._settings, self._settings.config
         self._client = VotingClient.of(

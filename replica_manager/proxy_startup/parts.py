@@ -35,7 +35,7 @@ class Parts(NamedTuple):
 
 
 @contextlib.contextmanager
-def monitored(options: Options) -> "Iterator[tuple[ProxyMonitor | None, Tell]]":
+def monitored(options: Options) -> Iterator[tuple[ProxyMonitor | None, Tell]]:
     """Yield the access log and the metrics, if either is wanted, and the function that prints the proxy's messages."""
     metrics_address = options.addresses.metrics
     if metrics_address is None and options.access_format is None:
@@ -60,7 +60,7 @@ def monitored(options: Options) -> "Iterator[tuple[ProxyMonitor | None, Tell]]":
 
 
 @contextlib.contextmanager
-def open_parts(config: Config, options: Options, monitor: "ProxyMonitor | None", tell: Tell) -> Iterator[Parts]:
+def open_parts(config: Config, options: Options, monitor: ProxyMonitor | None, tell: Tell) -> Iterator[Parts]:
     """Start the gateway, bind the addresses here or `inside` the clients' network, and move into that network."""
     others: list[object] = []
     with contextlib.ExitStack() as stack:

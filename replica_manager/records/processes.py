@@ -60,7 +60,7 @@ class ProcessRecords:
         for path in sorted(self._directory.glob("*.json")):
             try:
                 records.append(msgspec.json.decode(path.read_bytes(), type=ProcessRecord))
-            except (msgspec.DecodeError, UnicodeDecodeError, OSError):
+            except msgspec.DecodeError, UnicodeDecodeError, OSError:
                 continue
         return sorted(records, key=lambda record: (record.kind, record.member))
 
@@ -112,7 +112,7 @@ def find_supervisor(paths: CellPaths) -> ProcessIdentity | None:
     """Return the identity of the running supervisor, or `None` if none is running."""
     try:
         identity = msgspec.json.decode(paths.supervisor_record.read_bytes(), type=ProcessIdentity)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return None
     return identity if is_alive(identity) else None
 

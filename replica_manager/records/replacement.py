@@ -32,7 +32,7 @@ class Replacement:
         """Return the id of the member's present key; empty if its certificate cannot be read."""
         try:
             return key_id(ssl.PEM_cert_to_DER_cert(member_files(self._keys, self._member).certificate.read_text()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     def find(self) -> MemberReplaced | None:

@@ -99,7 +99,7 @@ class Records(NamedTuple):
     own: Pair | None = None
     followed: Pair | None = None
 
-    def updated(self, name: str, other: "Records") -> "Records":
+    def updated(self, name: str, other: Records) -> Records:
         """Return what counts for the cell `name`, given another cell's records. Any of the files may be outdated."""
         own = _newer(self.own, other.followed if other.followed and other.followed.primary == name else None)
         followed = _newer(self.followed, other.own if other.own and other.own.standby == name else None)
@@ -111,7 +111,7 @@ class Records(NamedTuple):
         return Records(own, followed)
 
     @property
-    def following(self) -> "Records":
+    def following(self) -> Records:
         """Only the pairs whose standby follows."""
         return Records(*(pair if pair and pair.phase == "following" else None for pair in self))
 
@@ -230,7 +230,7 @@ def deployed_records(config: Config) -> Records:
     file = role_file(config.cell.name, config.path)
     try:
         return msgspec.json.decode(file.read_bytes(), type=Records)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return Records()
     except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StandbyError(f"{file} cannot be read: {error}", "run `spare deploy`, which writes it again") from error
@@ -247,7 +247,7 @@ def records_of(config: Config) -> Records:
     return found.following if is_lost else found.updated(name, Records())
 
 
-def trusted_pairing(config: Config) -> "Pairing | None":
+def trusted_pairing(config: Config) -> Pairing | None:
     """Return the pairing of the newest membership in the cell's key directory, if there is one."""
     from replica_manager.config.signing_files import trusted_membership
 
@@ -260,7 +260,7 @@ def trusted_pairing(config: Config) -> "Pairing | None":
 def _read(file: Path) -> Pair | None:
     try:
         return msgspec.json.decode(file.read_bytes(), type=Pair)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
         copy = "*.primary.json" if file.name.endswith(".standby.json") else "*.standby.json"

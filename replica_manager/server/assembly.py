@@ -512,7 +512,7 @@ class ServerAssembly:
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log
         )
 
-    def _on_acceleration(self, choice: "AccelerationChoice") -> None:
+    def _on_acceleration(self, choice: AccelerationChoice) -> None:
         self.events.record("acceleration_chosen", **asdict(choice), is_fallback=choice.is_fallback)
         self.server.monitor.emulation_reason = choice.reason if choice.is_fallback else ""
 

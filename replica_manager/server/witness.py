@@ -147,7 +147,7 @@ async def run_witness(
 
 async def _open_endpoints(
     config: Config,
-    witness: "WitnessServer",
+    witness: WitnessServer,
     events: EventLog,
     report: Report,
     reloader: Reloader,

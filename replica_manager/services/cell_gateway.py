@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def configured_gateway(
     config: Config, warn: Callable[[str], None] = lambda _: None, *, is_running: bool = False
-) -> "GatewaySettings | None":
+) -> GatewaySettings | None:
     """Return the settings of the cell's gateway, or None if it gets none.
 
     A cell that `is_running` gets a gateway only if all images that it runs accept one. During a roll-out, old and new

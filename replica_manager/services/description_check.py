@@ -161,7 +161,7 @@ def _check_cell_file(service: ServiceDescription, path: Path, report: Report) ->
     try:
         section = load_toml(decode_text(read_limited(path)))["service"]
         image = section["image"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return  # The cell file is optional, and `spare cell check` reports its errors.
     if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
         message = f"this description builds the image `{service.name}`, but {path.name} names the image {image!r}"

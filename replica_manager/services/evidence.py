@@ -169,7 +169,7 @@ class ImageEvidence:
     def _dependencies(self, path: str) -> list[str]:
         try:
             manifest = msgspec.json.decode(self._read(path), type=_Manifest)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return []  # Templates and test data have this name too.
         return self._counted(list(manifest.dependencies))
 

@@ -88,7 +88,7 @@ class Instance:
         """Whether the command that `start` launched is still running."""
         return self._process is not None and self._process.poll() is None
 
-    def with_files_of(self, other: "Instance") -> Self:
+    def with_files_of(self, other: Instance) -> Self:
         """Before the first start, copy the changes that a stopped instance has made to the same image.
 
         Raises:
@@ -141,7 +141,7 @@ class Instance:
 
     def run(
         self, command: Sequence[str], *, check: bool = True, timeout_s: float | None = TIMEOUT_S, **streams: Any
-    ) -> "subprocess.CompletedProcess[bytes]":
+    ) -> subprocess.CompletedProcess[bytes]:
         """Run a command as root in the instance: next to the service if that is running, otherwise alone.
 
         Args:

@@ -259,7 +259,7 @@ def _origin(url: str) -> tuple[str, int] | None:
     try:
         parts = urlsplit(url)
         return parts.hostname or "", parts.port or _DEFAULT_PORTS[parts.scheme]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return None
 
 

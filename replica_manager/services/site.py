@@ -70,7 +70,7 @@ class Site:
         definition = define_service(service, self.directory, self.secrets_directory, layer, self.cell_files)
         return build_definition(definition, catalog, report, is_refresh=is_refresh)
 
-    def resolved(self, catalog: Catalog) -> "Site":
+    def resolved(self, catalog: Catalog) -> Site:
         """Return the site with what its description leaves to a container image filled in. Errors as for `build`."""
         return replace(self, description=self._with_image(catalog, lambda _: None, False)[0])
 

@@ -65,7 +65,7 @@ class Target(NamedTuple):
     part_bytes_max: int
 
     @classmethod
-    def of(cls, config: Config, path: Path) -> "Target":
+    def of(cls, config: Config, path: Path) -> Target:
         """Return the target for a file that this cell will import."""
         return cls(path.absolute(), config.cell.name, config.limits.state_part_bytes_max)
 

@@ -40,9 +40,9 @@ def recorded_presence(config: Config) -> bool | None:
         return True
     try:
         record = msgspec.json.decode(record_file(config).read_bytes(), type=_Record)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return True
     return record.has_state if record.cell == config.cell.name else None  # A copied directory has another cell's.
 

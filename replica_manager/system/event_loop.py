@@ -12,7 +12,7 @@ from replica_manager.system.open_files import follow_output
 ResultT = TypeVar("ResultT")
 
 
-def run(main: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run[ResultT](main: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run `main` to completion in a new event loop: uvloop if it is installed. No code depends on which.
 
     Meanwhile, standard output and standard error follow a log file that is rotated.
@@ -31,7 +31,7 @@ def run(main: Coroutine[Any, Any, ResultT]) -> ResultT:
         return runner.run(with_output())
 
 
-def from_any_thread(callback: Callable[[ResultT], None]) -> Callable[[ResultT], object]:
+def from_any_thread[ResultT](callback: Callable[[ResultT], None]) -> Callable[[ResultT], object]:
     """Return a function with which any thread can schedule `callback` in the running event loop."""
     loop = asyncio.get_running_loop()
     return lambda value: loop.call_soon_threadsafe(callback, value)

@@ -13,7 +13,7 @@ def is_at(path: Path, opened: os.stat_result) -> bool:
     """Return whether `path` still names the file that was `opened`. Raises `OSError` if the disk has failed."""
     try:
         return os.path.samestat(os.stat(path), opened)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

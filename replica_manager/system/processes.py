@@ -35,7 +35,7 @@ def identify(pid: int) -> ProcessIdentity | None:
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The command name, in parentheses, may contain spaces and parentheses. The state follows it; the thread count is 17
     # fields later, and the start time 19. Source: proc(5).

@@ -5,7 +5,7 @@ The timeouts are fixed, so tests can state exact times. All recorded times count
 
 import random
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -66,7 +66,7 @@ def ending(change: Change) -> bytes:
     return encode_batch(Batch((), change))
 
 
-class Scripted(Generic[Core]):
+class Scripted[Core: (Node, Witness)]:
     """A member with its storage and its clock, and a record of its output."""
 
     def __init__(self, own: MemberId, servers: int, has_witnesses: bool, settings: dict[str, Any]) -> None:
@@ -284,7 +284,7 @@ class ScriptedServer(Scripted[Node]):
         sender = S1 if self.core.identity.member == S0 else S0
         self.receive(sender, LogPart(*self._header(sender), first_slot, raws, is_last, None))
 
-    def lead(self, *votes: VoteReport) -> "ScriptedServer":
+    def lead(self, *votes: VoteReport) -> ScriptedServer:
         """Wait for a campaign, let the other servers promise and report `votes`, and clear the record."""
         self.clear()
         while not self.sent(Prepare):

@@ -9,7 +9,7 @@ from benchmarks.harness.load.process import require_ready
 from benchmarks.harness.load.results import LoadFailed
 
 
-def clients(code: str) -> "subprocess.Popen[str]":
+def clients(code: str) -> subprocess.Popen[str]:
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     return subprocess.Popen([sys.executable, "-S", "-c", code], text=True, **pipes)
 

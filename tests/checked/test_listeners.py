@@ -68,7 +68,7 @@ class Line:
         self.transport.write(framed.encode(message))
         try:
             size = int.from_bytes(await self._reader.readexactly(framed.LENGTH_BYTES))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return None
         return framed.decode_to_client(await self._reader.readexactly(size))
 
@@ -123,7 +123,7 @@ class Server:
         self._lines.append(Line(await self.dial(asyncio.StreamReaderProtocol(reader), self.address), reader))
         return self._lines[-1]
 
-    def client(self, *others: "Server") -> FailoverClient:
+    def client(self, *others: Server) -> FailoverClient:
         new_front = partial(FrontLink, signing_keys(KEY))
         return FailoverClient([one.address for one in (self, *others)], dial=self.dial, new_front=new_front)
 

@@ -66,7 +66,7 @@ class LosesInConversion(KeyValueNextAdapter):
 class LosesAnUpdate(KeyValueNextAdapter):
     """Cannot apply what the former version tells it."""
 
-    def apply_updates(self, updates: "list[SequencedUpdate]", up_to: int) -> None:  # type: ignore[override]
+    def apply_updates(self, updates: list[SequencedUpdate], up_to: int) -> None:  # type: ignore[override]
         super().apply_updates(list(updates)[1:], up_to)
 
 

@@ -12,7 +12,7 @@ import pytest
 import exec_wrapper
 from images.recipe import RECIPES
 
-OLDEST = (3, 9)
+OLDEST = (3, 11)
 FAULT_INJECTION = RECIPES / "fault_injection"
 FILES = sorted(file for root in (Path(exec_wrapper.__file__).parent, FAULT_INJECTION) for file in root.rglob("*.py"))
 LIBRARIES = {"mariadb": "pymysql", "postgresql": "psycopg2", "certificates": "cryptography"}

@@ -49,7 +49,7 @@ async def each(messages):
 class Proxy:
     """One run of an organization's proxy."""
 
-    def __init__(self, world: "World", index: int, accepted_ids=(), name: str = "proxy") -> None:
+    def __init__(self, world: World, index: int, accepted_ids=(), name: str = "proxy") -> None:
         member, self.lines = world.orderers[index].orderer, []
         genesis = files.read_genesis(world.directory / "genesis", 1, REQUEST_BYTES_MAX)
         self.last = LastBlock(world.directory / f"{name}{index}", genesis)

@@ -85,7 +85,7 @@ class Sites:
         assert process.poll() is None, log.read_text()
         return port
 
-    def _start(self, name: str, group: int | None, *words: str) -> tuple["subprocess.Popen[bytes]", Path]:
+    def _start(self, name: str, group: int | None, *words: str) -> tuple[subprocess.Popen[bytes], Path]:
         log, command = self.primary.file.with_name(f"{name}.log"), spare_command(*words, "-c", str(self.primary.file))
         with log.open("wb") as output:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, group=group)

@@ -5,7 +5,7 @@ the harnesses check that the correct servers still agree.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.msgpack import encode
 from msgspec.structs import replace
@@ -107,7 +107,7 @@ def signed(message: Any, membership: Membership, server: int) -> Any:
     return message
 
 
-class Target(Generic[T]):
+class Target[T]:
     """Passes messages to a cell, lets time pass, and starts again with a new cell when that has had enough."""
 
     def __init__(self, build: Callable[[], T], receive: Callable[[T, int, Any], None]) -> None:

@@ -63,7 +63,7 @@ def _nested(data: bytes) -> list[Any]:
     """Return the array that a field of bytes encodes, as a command or the body of an update does."""
     try:
         value = decode(data, type=list[int | bytes | list[Any] | bool | None])
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return []
     return value
 

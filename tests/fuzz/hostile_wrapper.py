@@ -84,7 +84,7 @@ def _connect(real: socket.socket, path: Path) -> None:
     while True:
         try:
             real.connect(str(path))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             if time.monotonic() > deadline_s:
                 raise
             time.sleep(POLL_S)

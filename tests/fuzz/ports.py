@@ -203,7 +203,7 @@ async def throw(port: Port, server: int, mutant: bytes) -> int:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
             while piece := await reader.read(PIECE_BYTES):
                 answer += piece
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         pass  # it hung up before it had read everything
     finally:
         writer.close()

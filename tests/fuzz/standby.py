@@ -42,12 +42,14 @@ def corpus(messages: list[Any]) -> list[bytes]:
 def _received(data: bytes, originals: list[Any]) -> Any:
     def named(value: Any, original: Any) -> Any:
         if isinstance(original, msgspec.Struct) and isinstance(value, list):
-            return dict(zip(original.__struct_fields__, map(named, value, astuple(original)), strict=False))
+            return dict(
+                zip(original.__struct_fields__, map(named, value, astuple(original), strict=False), strict=False)
+            )
         return value
 
     try:
         values = msgspec.msgpack.decode(data, type=tuple[Any, Any])
-        return msgspec.json.decode(msgspec.json.encode(list(map(named, values, originals))))
+        return msgspec.json.decode(msgspec.json.encode(list(map(named, values, originals, strict=False))))
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
         raise InvalidAnswer(f"it has no form in JSON: {error}") from error
 

@@ -78,7 +78,7 @@ class Site:
         yield (document := tomlkit.parse(self.file.read_text()))
         self.file.write_text(tomlkit.dumps(document))
 
-    def start(self, *words: str) -> "subprocess.Popen[str]":
+    def start(self, *words: str) -> subprocess.Popen[str]:
         options = (
             self.options
             if words[0] in ("deploy", "standby") or "--hosts" in words[1:2] or words[1:2] == ("replace",)

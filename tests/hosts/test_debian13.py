@@ -32,7 +32,7 @@ class OperatedFromDesk(Guestbook):
         super().__init__(bed, self.desk.state, driver=driver)
         self.desk.add_image(self.image)
 
-    def start(self, *words: str) -> "subprocess.Popen[str]":
+    def start(self, *words: str) -> subprocess.Popen[str]:
         command = self.desk.ssh(f"cd /var/lib/spare/shop; COLUMNS=1000 spare {shlex.join(words)} 2>&1")
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
 

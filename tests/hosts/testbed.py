@@ -50,7 +50,7 @@ exec cat
 """PID 1 of the test bed. It ends when its standard input closes."""
 
 
-def paced(look: Callable[[], ValueT]) -> Callable[[], ValueT]:
+def paced[ValueT](look: Callable[[], ValueT]) -> Callable[[], ValueT]:
     """Add a pause after each false result, for a `look` that starts processes and so competes with the guests."""
 
     def look_and_pause() -> ValueT:
@@ -68,7 +68,7 @@ def child_of(pid: int) -> int:
 class Guest:
     """One host. Its files outlast `power_off` and `cut_power`."""
 
-    def __init__(self, bed: "Bed", name: str, address: str, layers: Sequence[Path] = ()) -> None:
+    def __init__(self, bed: Bed, name: str, address: str, layers: Sequence[Path] = ()) -> None:
         self.name = name
         self.address = address
         self._bed = bed

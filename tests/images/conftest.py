@@ -59,7 +59,7 @@ def link_layers(source: Catalog, target: Catalog) -> None:
             (directory / layer.name).hardlink_to(layer)
 
 
-def start_build(recipe: str, catalog: Catalog) -> "subprocess.Popen[bytes]":
+def start_build(recipe: str, catalog: Catalog) -> subprocess.Popen[bytes]:
     """Start a build that uses no cached layer in a process of its own, and return when it fetches packages."""
     code = (
         "import sys; from pathlib import Path; from images.build import build; from images.catalog import Catalog;"
@@ -77,7 +77,7 @@ def start_build(recipe: str, catalog: Catalog) -> "subprocess.Popen[bytes]":
     return builder
 
 
-def end_build(builder: "subprocess.Popen[bytes]", ending: signal.Signals, catalog: Catalog) -> bytes:
+def end_build(builder: subprocess.Popen[bytes], ending: signal.Signals, catalog: Catalog) -> bytes:
     """End a build; return what it wrote to its standard error when nothing of it is left running."""
     builder.send_signal(ending)
     _, errors = builder.communicate(timeout=TIMEOUT_S)
@@ -93,7 +93,7 @@ def processes_of(catalog: Catalog) -> list[str]:
         try:
             command = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
             directory = os.readlink(path / "root")
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             continue
         if int(path.name) != os.getpid() and (wanted in command or directory.startswith(wanted)):
             found.append(command)

@@ -48,7 +48,7 @@ def honest(requests: Sequence[bytes]) -> list[Executed]:
     """Return what the store answers to `requests`, from number 1 on."""
     adapter = KeyValueAdapter()
     contexts = [RequestContext(number, 1_000_000 + number, SEED) for number in range(1, len(requests) + 1)]
-    outcomes = map(adapter.execute, requests, contexts)
+    outcomes = map(adapter.execute, requests, contexts, strict=False)
     return [Executed(number, *outcome) for number, outcome in enumerate(outcomes, 1)]
 
 

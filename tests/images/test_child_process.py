@@ -39,7 +39,7 @@ def _is_running(mark: str) -> bool:
         try:
             if mark.encode() in path.read_bytes():
                 return True
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
     return False
 

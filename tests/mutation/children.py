@@ -64,7 +64,7 @@ class Children:
 
     def _start(
         self, command: Sequence[str], log: Path, variables: Mapping[str, str], *descriptors: int
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         with log.open("wb") as output, self._lock:
             self._require_not_ended()
             return subprocess.Popen(
@@ -168,7 +168,7 @@ class Children:
             raise Interrupted
 
 
-def _end(child: "subprocess.Popen[bytes]") -> None:
+def _end(child: subprocess.Popen[bytes]) -> None:
     """Kill a child and its process group."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child.pid, signal.SIGKILL)

@@ -195,6 +195,6 @@ def _head(statement: ast.AST) -> str:
 def _compiles(text: str) -> bool:
     try:
         compile(text, "mutant", "exec")
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     return True

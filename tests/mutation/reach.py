@@ -194,7 +194,7 @@ class Measured:
     reached: dict[str, list[Reached]] = field(default_factory=dict)
 
     @classmethod
-    def load(cls, path: Path) -> "Measured":
+    def load(cls, path: Path) -> Measured:
         """Read what an earlier run wrote, if any."""
         if not path.exists():
             return cls()

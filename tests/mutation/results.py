@@ -136,7 +136,7 @@ class Score:
         counted = self.tried - self.accepted
         return (self.by_tests + self.by_simulation) / counted if counted else 1.0
 
-    def __add__(self, other: "Score") -> "Score":
+    def __add__(self, other: Score) -> Score:
         """Add the counts."""
         mine, theirs = asdict(self), asdict(other)
         return Score(**{name: mine[name] + theirs[name] for name in mine})

@@ -47,7 +47,7 @@ class Sandbox:
         self._children = Children(directory)
         self._is_warm = False
 
-    def __enter__(self) -> "Sandbox":
+    def __enter__(self) -> Sandbox:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -129,7 +129,7 @@ class Sandbox:
         started = time.monotonic()
         try:
             code = self._run(json.dumps(asdict(request)), limit_s)
-        except (TimeoutError, subprocess.TimeoutExpired):
+        except TimeoutError, subprocess.TimeoutExpired:
             code = -signal.SIGALRM
         return TrialResult(self._killer(mutant, result, code), round(time.monotonic() - started, 2))
 

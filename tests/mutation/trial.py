@@ -49,7 +49,7 @@ class Request:
     attempts: Sequence[Attempt]
 
     @classmethod
-    def parse(cls, text: str) -> "Request":
+    def parse(cls, text: str) -> Request:
         """Read what `json.dumps(asdict(…))` wrote."""
         document = json.loads(text)
         return cls(**(document | {"attempts": [Attempt(*attempt) for attempt in document["attempts"]]}))
@@ -111,13 +111,13 @@ class FirstFailure:
 
     name: str | None = None
 
-    def pytest_runtest_logreport(self, report: "pytest.TestReport") -> None:
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Called for the setup, the call and the teardown of each test."""
         if report.failed and self.name is None:
             self.name = report.nodeid
 
 
-def try_items(request: Request, items: Mapping[str, "pytest.Item"], failure: FirstFailure) -> str | None:
+def try_items(request: Request, items: Mapping[str, pytest.Item], failure: FirstFailure) -> str | None:
     """Run collected tests until one fails; return its name."""
     for attempt in begin(request):
         item = items.get(attempt.name)
@@ -173,7 +173,7 @@ class _Once(FirstFailure):
         """Called before collection."""
         load_hypothesis_profile()
 
-    def pytest_runtestloop(self, session: "pytest.Session") -> bool:
+    def pytest_runtestloop(self, session: pytest.Session) -> bool:
         """Run the requested tests."""
         if session.testsfailed:
             self.killed_by = "collection"

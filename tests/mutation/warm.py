@@ -120,7 +120,7 @@ def _end_session(pid: int) -> None:
     """Kill the processes that a trial left running."""
     try:
         os.killpg(pid, signal.SIGKILL)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return
 
 

@@ -248,7 +248,7 @@ class SteadyClient:
                     if outcome is Outcome.UNKNOWN_CLIENT:
                         raise SessionLost(f"request {self._number}")
                     assert outcome is Outcome.UNAVAILABLE, f"request {self._number}: {outcome}"
-            except (ConnectionLost, CellUnavailable, OSError, TimeoutError):
+            except ConnectionLost, CellUnavailable, OSError, TimeoutError:
                 self.close()
             await asyncio.sleep(0.05)
 

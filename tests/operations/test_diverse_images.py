@@ -27,7 +27,7 @@ def start(make_cell: Callable[..., LiveCell], *layout: tuple[str, str]) -> LiveC
     cell = make_cell(service_lines=SERVICE, rest=REST, crash_ms=CRASH_MS)
     head, *servers = cell.file.read_text().split("[[server]]\n")
     keys = [f'[[server]]\nimage = "{first}"\nsecond_image = "{second}"\n' for first, second in layout]
-    cell.file.write_text(head + "".join(map(str.__add__, keys, servers)))
+    cell.file.write_text(head + "".join(map(str.__add__, keys, servers, strict=False)))
     for name in {name for pair in layout for name in pair}:
         add_image(cell, name, "rarely_wrong" if name == "flawed" else "first")
     cell.ok("cell", "up")

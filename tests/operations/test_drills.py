@@ -103,7 +103,7 @@ def _readers(cell: WebCell) -> Iterator[list[bytes]]:
         reading.result()
 
 
-def _spare(cell: LocalCell, *words: str) -> "subprocess.CompletedProcess[str]":
+def _spare(cell: LocalCell, *words: str) -> subprocess.CompletedProcess[str]:
     result = run_forked([*words, "-c", str(cell.file)], dict(os.environ), COMMAND_S)
     return subprocess.CompletedProcess(words, *result)
 

@@ -53,7 +53,7 @@ def cell(assumption: str) -> Iterator[OperatedCell]:
             yield started
 
 
-def is_answered(answer: "Future[Answer]") -> bool:
+def is_answered(answer: Future[Answer]) -> bool:
     """Whether it was executed and acknowledged; a refusal or a lost connection is no answer."""
     return answer.done() and answer.exception() is None and answer.result()[0] is Outcome.ANSWERED
 

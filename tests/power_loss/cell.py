@@ -102,7 +102,7 @@ class PowerCell(LocalCell):
 
     # -- power ---------------------------------------------------------------------------------------------------
 
-    def start_up(self, log: Path) -> "subprocess.Popen[bytes]":
+    def start_up(self, log: Path) -> subprocess.Popen[bytes]:
         """Begin `spare cell up` beside this process; its outputs are added to `log`."""
         with log.open("ab") as output:
             return subprocess.Popen(

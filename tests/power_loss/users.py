@@ -98,7 +98,7 @@ class Users:
             try:
                 client = await connection.open_client()
                 token = await self._converse(connection, client, index, token, chance)
-            except (ConnectionLost, CellUnavailable):
+            except ConnectionLost, CellUnavailable:
                 token += 1
                 await asyncio.sleep(PAUSE_S)
             finally:
@@ -124,7 +124,7 @@ class Users:
         self.ledger.send(token)
         try:
             outcome, reply = await _ask(connection, client, number, token.request)
-        except (ConnectionLost, asyncio.CancelledError):
+        except ConnectionLost, asyncio.CancelledError:
             self.open_requests.append(OpenRequest(client, number, token))
             raise
         if outcome in EXECUTED and (outcome is Outcome.REPLY_LOST or reply[:1] == OK):

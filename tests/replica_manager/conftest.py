@@ -27,7 +27,7 @@ class LoopThread:
         """Run `coroutine` to its end and return its result."""
         return self.start(coroutine).result(timeout=60)
 
-    def start(self, coroutine: Coroutine[Any, Any, Any]) -> "Future[Any]":
+    def start(self, coroutine: Coroutine[Any, Any, Any]) -> Future[Any]:
         """Run `coroutine` beside the test."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 

@@ -22,7 +22,7 @@ class Evidence(NamedTuple):
     images: Mapping[str, bool]
 
     @classmethod
-    def of(cls, world: WorldOfFiles, step: Step) -> "Evidence":
+    def of(cls, world: WorldOfFiles, step: Step) -> Evidence:
         cell, was_running = step.cell, bool(world.members(step.cell))
         stored = (world.kept_times(cell), world.images(cell)) if world.has_files else (set(), {})
         if step.command not in AUDITED or not world.has_files:

@@ -152,7 +152,7 @@ class RealWorld(LocalWorld):
             return None
         try:
             (reply,) = self.sites[cell].send(request_for(name), patience_s=EXPECTED_S if is_expected else UNEXPECTED_S)
-        except (TimeoutError, AssertionError):  # The latter is any outcome other than an answer.
+        except TimeoutError, AssertionError:  # The latter is any outcome other than an answer.
             return None
         sequence, _, executor, *names = reply.decode().split()
         self._last_writes[cell] = name, int(sequence)

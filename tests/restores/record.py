@@ -76,7 +76,7 @@ class CellRecord:
     """The writes that were due until files were put back, and of which neither cell had any trace afterwards."""
     renumbered: Names = NOTHING
     """The writes that have become due since it was put back or left the pair. They may reuse sequence numbers."""
-    copy: "CellRecord | None" = None
+    copy: CellRecord | None = None
     """This record when its files were copied."""
     is_discarded: bool = False
     """Whether the operator has allowed an empty start since it last answered."""
@@ -90,7 +90,7 @@ class CellRecord:
     may_refuse_start: bool = False
     """Only a cell that was moved while it was stopped, and with all its disks, must start while it is disturbed."""
     is_poisoned: bool = False
-    kept: "KeptState | None" = None
+    kept: KeptState | None = None
     """What the last replacement has kept, if that is known."""
     newest_programs: set[str] = field(default_factory=lambda: {"0"})
     """The versions that may be the newest in its catalog. The Nth `image add` of a run adds version N."""

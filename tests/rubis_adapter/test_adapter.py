@@ -52,7 +52,7 @@ REQUESTS = [
 
 
 @pytest.fixture
-def lent(both: tuple[RunningReplica, RunningReplica]) -> Iterator["Lender"]:
+def lent(both: tuple[RunningReplica, RunningReplica]) -> Iterator[Lender]:
     lender = Lender(both)
     yield lender
     for replica in both:

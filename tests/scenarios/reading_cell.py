@@ -64,7 +64,7 @@ class ReadingDomain(FakeDomain):
 class Client(RecordingSink):
     """A client that numbers its requests."""
 
-    def __init__(self, cell: "ReadingCell") -> None:
+    def __init__(self, cell: ReadingCell) -> None:
         super().__init__()
         self._cell = cell
         self.id: ClientId = cell.open_client(0, self)

@@ -98,7 +98,7 @@ def load(path: Path, tree: str, first: int) -> Progress:
     """Return what was done for this tree from this seed on; nothing, if that was another one."""
     try:
         progress = Progress(**json.loads(path.read_text()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return Progress(tree, first)
     return progress if (progress.tree, progress.first) == (tree, first) else Progress(tree, first)
 

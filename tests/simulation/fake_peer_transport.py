@@ -29,7 +29,7 @@ class FakePeerNetwork:
         self._cut: set[frozenset[MemberId]] = set()
         self._slow: set[MemberId] = set()
 
-    def transport(self, own: MemberId, handler: PeerHandler) -> "FakePeerTransport":
+    def transport(self, own: MemberId, handler: PeerHandler) -> FakePeerTransport:
         """Make the transport of one member."""
         return FakePeerTransport(self, own, handler, self._queue_bytes_max)
 
@@ -65,11 +65,11 @@ class FakePeerNetwork:
         while self.step():
             pass
 
-    def join(self, transport: "FakePeerTransport") -> None:
+    def join(self, transport: FakePeerTransport) -> None:
         """Called by a transport that opens."""
         self._transports[transport.own] = transport
 
-    def leave(self, transport: "FakePeerTransport") -> None:
+    def leave(self, transport: FakePeerTransport) -> None:
         """Called by a transport that closes."""
         self._transports.pop(transport.own, None)
         for other in list(self._transports):

@@ -80,7 +80,7 @@ class _OrderedMap:
         self._discarded: dict[bytes, bytes] = {}
         """What `bring_back` may find."""
 
-    def copy(self) -> "_OrderedMap":
+    def copy(self) -> _OrderedMap:
         copied = _OrderedMap()
         copied._values = dict(self._values)
         copied._keys = list(self._keys)

@@ -60,7 +60,7 @@ def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
             continue  # an internal module, a member of an internal class, or an internal constant
         try:
             value = _resolve(name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             broken.append(f"{name} is gone")
             continue
         if is_public and before is not None and (reason := incompatibility(before, parameters_of(value))):
@@ -73,7 +73,7 @@ def _is_public(module: str, name: str) -> bool:
         if module.partition(".")[0] == "agreement" or importlib.import_module(module) in listed_values():
             return True
         value = _resolve(f"{module}:{name}")
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return any(value is listed for listed in listed_values())
 
@@ -96,7 +96,7 @@ def parameters_of(value: object) -> Parameters | None:
         return None
     try:
         parameters = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [(one.name, int(one.kind), one.default is not Parameter.empty) for one in parameters]
 

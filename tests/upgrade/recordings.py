@@ -32,7 +32,7 @@ def is_contained(recorded: Any, today: Any) -> bool:
     if isinstance(recorded, dict):
         return all(key in today and is_contained(value, today[key]) for key, value in recorded.items())
     if isinstance(recorded, list):
-        return len(recorded) == len(today) and all(map(is_contained, recorded, today))
+        return len(recorded) == len(today) and all(map(is_contained, recorded, today, strict=False))
     return recorded == today
 
 

@@ -38,12 +38,12 @@ class FramedUsers:
         """Run `work` to its end."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(TIMEOUT_S)
 
-    def enter(self, server: int) -> "User":
+    def enter(self, server: int) -> User:
         """Return a new user of a server."""
         connection = self._connections[server]
         return User(self, connection, server, self.run(connection.open_client()))
 
-    def start(self, work: Coroutine[Any, Any, Answer]) -> "Future[Answer]":
+    def start(self, work: Coroutine[Any, Any, Answer]) -> Future[Answer]:
         """Run `work` in the background."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
@@ -74,7 +74,7 @@ class User:
     client: ClientId
     number: int = 0
 
-    def send(self, payload: bytes) -> "Future[Answer]":
+    def send(self, payload: bytes) -> Future[Answer]:
         """Send the next request without waiting for its reply."""
         self.number += 1
         return self.users.start(self.connection.request(self.client, self.number, payload))

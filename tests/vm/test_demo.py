@@ -159,7 +159,7 @@ def _traces_without_demo(directory: Path) -> Traces:
     return machine_traces(str(directory), CELL_NAME)
 
 
-def _demo_that_boots(directory: Path, log: Path, command: "subprocess.Popen[str]") -> OperatedCell:
+def _demo_that_boots(directory: Path, log: Path, command: subprocess.Popen[str]) -> OperatedCell:
     """Wait until two containers of a demo have started; return its cell."""
     file = directory / "cell.toml"
     until(lambda: file.exists() or command.poll() is not None, "the demo writes its cell's file", BOOT_TIMEOUT_S)

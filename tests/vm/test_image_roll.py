@@ -55,7 +55,7 @@ def load(cell: OperatedCell) -> Iterator[None]:
     assert len(values) == len(clients)
 
 
-def start_roll(cell: OperatedCell, image: Image) -> "subprocess.Popen[str]":
+def start_roll(cell: OperatedCell, image: Image) -> subprocess.Popen[str]:
     """Begin a roll-out, as an operator does."""
     command = spare_command("image", "roll", "--image", image.image_id, "--timeout", str(BOOT_TIMEOUT_S), "-o", "json")
     return subprocess.Popen(
@@ -67,7 +67,7 @@ def start_roll(cell: OperatedCell, image: Image) -> "subprocess.Popen[str]":
     )
 
 
-def end_of(process: "subprocess.Popen[str]") -> tuple[int, dict[str, Any], str]:
+def end_of(process: subprocess.Popen[str]) -> tuple[int, dict[str, Any], str]:
     """Wait for the command to exit; return its exit code, its JSON result and its standard error."""
     out, err = process.communicate(timeout=BOOT_TIMEOUT_S + 60)
     return process.returncode, json.loads(out) if out else {}, err

@@ -37,7 +37,7 @@ class Asked:
     number: int
     reply: bytes
     update: bytes
-    answer: "Future[Answer]"
+    answer: Future[Answer]
 
     @property
     def key(self) -> tuple[str, int]:

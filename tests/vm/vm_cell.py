@@ -131,7 +131,7 @@ class OperatedCell(LocalCell):
 
 
 @contextmanager
-def start_spare(log: Path, *words: str) -> "Iterator[subprocess.Popen[str]]":
+def start_spare(log: Path, *words: str) -> Iterator[subprocess.Popen[str]]:
     """Run `spare` in the background, in its own process group as a terminal does. Its output goes to `log`."""
     with log.open("w") as output:
         process = subprocess.Popen(
@@ -152,12 +152,12 @@ def start_spare(log: Path, *words: str) -> "Iterator[subprocess.Popen[str]]":
             process.wait(BOOT_TIMEOUT_S)
 
 
-def press_ctrl_c(process: "subprocess.Popen[str]") -> None:
+def press_ctrl_c(process: subprocess.Popen[str]) -> None:
     """Interrupt the foreground process group, as a terminal does."""
     os.killpg(process.pid, signal.SIGINT)
 
 
-def running(cell: CellT) -> AbstractContextManager[CellT]:
+def running[CellT: "OperatedCell"](cell: CellT) -> AbstractContextManager[CellT]:
     """Run `cell` for the duration of a block; see `LocalCell.running`."""
     return cell.running()
 

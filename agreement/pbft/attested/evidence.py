@@ -9,7 +9,7 @@ Rules: `docs/internals/rules.md`, U1 to U7.
 """
 
 from collections.abc import Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -104,13 +104,10 @@ class Trail(Value, frozen=True):
         return any((one.kind, one.view, one.slot) == place and one != own for one in self.statements)
 
 
-_Evidence = TypeVar("_Evidence", Attestation, Trail)
-
-
-def _decoded(evidence: bytes, kind: type[_Evidence]) -> _Evidence | None:
+def _decoded[Evidence: (Attestation, Trail)](evidence: bytes, kind: type[Evidence]) -> Evidence | None:
     try:
         return msgspec.msgpack.decode(evidence, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

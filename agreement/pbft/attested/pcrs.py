@@ -80,15 +80,15 @@ class Path(Value, frozen=True, dict=True):
         indexes = [index for index, of_epoch, _ in self.views if of_epoch == epoch]
         return self.length - indexes[0] - len(indexes) if indexes else 0
 
-    def with_view(self, epoch: int, view: int) -> "Path":
+    def with_view(self, epoch: int, view: int) -> Path:
         """Return the path after entering a view."""
         return Path(self.length + 1, (*self.views, (self.length, epoch, view)))
 
-    def with_eras(self, count: int) -> "Path":
+    def with_eras(self, count: int) -> Path:
         """Return the path after further eras."""
         return Path(self.length + count, self.views)
 
-    def part(self, start: int, end: int) -> "Path":
+    def part(self, start: int, end: int) -> Path:
         """Return the extensions from index `start` up to, but excluding, `end`."""
         views = [(index - start, epoch, view) for index, epoch, view in self.views if start <= index < end]
         return Path(end - start, tuple(views))

@@ -141,7 +141,7 @@ class ClosedLoop:
 
 
 async def _run_for(
-    seconds: float, tasks: "list[asyncio.Task[None]]", ends_early: Callable[[], bool] | None = None
+    seconds: float, tasks: list[asyncio.Task[None]], ends_early: Callable[[], bool] | None = None
 ) -> None:
     end_s = time.monotonic() + seconds
     while (left_s := end_s - time.monotonic()) > 0:

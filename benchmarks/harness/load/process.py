@@ -119,7 +119,7 @@ def failover_load(
     return LoadProcess(command, network, tells_ready=True)
 
 
-def require_ready(clients: "subprocess.Popen[str]", limit_s: float) -> None:
+def require_ready(clients: subprocess.Popen[str], limit_s: float) -> None:
     """Wait until the generator prints `ready`.
 
     Raises:

@@ -32,7 +32,7 @@ class Phases:
 class LoadThread:
     """Runs a coroutine in a network namespace, or in this one, until told to stop."""
 
-    def __init__(self, work: Callable[["Phases"], Coroutine[Any, Any, None]], namespace: str = "") -> None:
+    def __init__(self, work: Callable[[Phases], Coroutine[Any, Any, None]], namespace: str = "") -> None:
         """Prepare; `work` receives the `Phases` that tell it when to stop sending and when to return."""
         self._work = work
         self._namespace = namespace
@@ -77,7 +77,7 @@ class LoadThread:
         """
         return self.submit(work).result(CALL_TIMEOUT_S)
 
-    def submit(self, work: Coroutine[Any, Any, ResultT]) -> "Future[ResultT]":
+    def submit(self, work: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
         """Like `call`, without waiting."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 

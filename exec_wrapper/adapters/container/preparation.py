@@ -9,10 +9,10 @@ import os
 import re
 import shutil
 import stat
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import List, Sequence
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import listeners
@@ -100,7 +100,7 @@ def prepare_tree(description: Description) -> Description:
     for inner in container.emptied:
         _empty(Path(tree.resolve(inner)))
     tree.make_directory("/tmp", mode=0o1777)  # noqa: S108 - in the container
-    names = "".join("127.0.0.1 %s\n" % name for name in ("localhost", *container.hosts))
+    names = "".join(f"127.0.0.1 {name}\n" for name in ("localhost", *container.hosts))
     tree.write("/etc/hosts", names.encode() + Path("/etc/hosts").read_bytes(), 0o644)
     tree.write("/etc/hostname", b"localhost\n", 0o644)
     tree.write("/etc/resolv.conf", b"nameserver 127.0.0.1\noptions timeout:1 attempts:1\n", 0o644)
@@ -114,7 +114,7 @@ def prepare_tree(description: Description) -> Description:
         for other in paths[:index]:
             if is_below(path, other) or is_below(other, path):
                 pair = (tree.inner(path), tree.inner(other))
-                raise StartFailed("links make the volumes %s and %s overlap; remove one from `state`" % pair)
+                raise StartFailed("links make the volumes {} and {} overlap; remove one from `state`".format(*pair))
     for inner in sorted(container.writable):
         _make_writable(tree, inner, paths, account)
     _move_files(tree, paths, account)
@@ -131,8 +131,8 @@ def prepare_tree(description: Description) -> Description:
 def _supply_libraries(tree: Tree) -> None:
     """Link the shim's libraries to libc if a slim image lacks them. Since glibc 2.34, libc has their functions."""
 
-    def directories_with(name: str) -> List[str]:
-        return [path for path in _LIBRARY_DIRECTORIES if os.path.isfile(tree.resolve("%s/%s" % (path, name)))]
+    def directories_with(name: str) -> list[str]:
+        return [path for path in _LIBRARY_DIRECTORIES if os.path.isfile(tree.resolve(f"{path}/{name}"))]
 
     for directory in directories_with("libc.so.6")[:1]:
         for name in (library for library in _SHIM_LIBRARIES if not directories_with(library)):
@@ -154,7 +154,7 @@ def _empty(directory: Path) -> None:
             path.unlink()
 
 
-def _make_writable(tree: Tree, inner: str, volumes: List[str], account: Account) -> None:
+def _make_writable(tree: Tree, inner: str, volumes: list[str], account: Account) -> None:
     path = tree.resolve(inner)
     if not os.path.exists(path):
         if any(is_below(path, volume) for volume in volumes):
@@ -193,7 +193,7 @@ def _creator(path: str, account: Account) -> Account:
     return account._replace(user_id=above.st_uid, group_id=above.st_gid)
 
 
-def _move_files(tree: Tree, volumes: List[str], account: Account) -> None:
+def _move_files(tree: Tree, volumes: list[str], account: Account) -> None:
     """Add the description's files. In a volume, they and their new directories belong to the container's user."""
     staged = Tree(tree.root + ".files")
     for inner in (staged.inner(path) for path, _, _ in os.walk(staged.root)):
@@ -223,7 +223,7 @@ def prepare_volume(container: Container, spec: StoreSpec) -> StoreSpec:
     return replace(spec, options={**spec.options, "path": path})
 
 
-def _server_files(tree: Tree) -> List[str]:
+def _server_files(tree: Tree) -> list[str]:
     return [inner for top in ("/etc", "/usr/local/etc") for inner, _ in tree.files(top)]
 
 
@@ -271,29 +271,31 @@ def check_processes(container: RunningContainer, is_accepted: bool, tag: int) ->
             "php-fpm speaks FastCGI on the container's port, but a cell needs HTTP; use the image's variant with "
             "Apache, or add a web server to it and set port under [container]"
         )
-    programs, links = [], {port: "/proc/%d/exe" % max(owners) for port, owners in listeners(process_ids).items()}
+    programs, links = [], {port: f"/proc/{max(owners)}/exe" for port, owners in listeners(process_ids).items()}
     server_program = links.get(int(container.http_port), "")
     # A Go server bypasses the shim, but in a domain the supervisor sees it accept.
     is_accepted |= is_go(server_program) and not obstacle(server_program)
     for port, link in sorted(links.items()):
         programs.append(container.tree.inner(os.path.realpath(link)))
         if why := obstacle(link):
-            cause = "%s listens on port %d and %s" % (programs[-1], port, why)
+            cause = f"{programs[-1]} listens on port {port} and {why}"
             if not is_accepted:
                 raise StartFailed(
-                    "%s. If it is only a proxy, set command and port under [container] to those of the application "
-                    "behind it; otherwise run it outside, with the cell as its PostgreSQL" % cause
+                    f"{cause}. If it is only a proxy, "
+                    "set command and port under [container] to those of the application "
+                    "behind it; otherwise run it outside, with the cell as its PostgreSQL"
                 )
             _notes.warning("warning: %s", cause)
     if not is_accepted:
         raise StartFailed(
-            "the container's server (%s) has not loaded the shim, for example because sudo or a static program has "
-            "removed LD_PRELOAD; set entrypoint, command and user under [container] to start it directly"
-            % ", ".join(sorted(set(programs)))
+            "the container's server ({}) has not loaded the shim, for example because sudo or a static program has "
+            "removed LD_PRELOAD; set entrypoint, command and user under [container] to start it directly".format(
+                ", ".join(sorted(set(programs)))
+            )
         )
 
 
-def find_leftovers(container: RunningContainer, since_s: float) -> List[str]:
+def find_leftovers(container: RunningContainer, since_s: float) -> list[str]:
     """Return the sockets of the running container, and the files that hold the id of one of its processes."""
     ids = {b"%d" % pid for pid in container.process_ids()}
     found = []
@@ -309,7 +311,7 @@ def find_leftovers(container: RunningContainer, since_s: float) -> List[str]:
 
 
 def finish_tree(
-    container: RunningContainer, description: Description, leftovers: List[str], lasting: Sequence[Lasting] = ()
+    container: RunningContainer, description: Description, leftovers: list[str], lasting: Sequence[Lasting] = ()
 ) -> Description:
     """Clean up after the application has stopped. Return the description with what a later start must remove."""
     tree = container.tree

@@ -4,10 +4,10 @@ import os
 import signal
 import stat
 import subprocess
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Callable, Dict, List, Optional
 
 from exec_wrapper.adapters.container import privileges
 from exec_wrapper.adapters.container.server import Launch, companions, parse_launch
@@ -103,7 +103,7 @@ class RunningContainer:
         resources.callback(os.close, output)
         return output
 
-    def process_ids(self) -> List[int]:
+    def process_ids(self) -> list[int]:
         """Return all processes in the tree. Unlike its tag, a process cannot change its root."""
         return [pid for pid in process_table.process_ids() if process_table.has_root(pid, self.tree.root)]
 
@@ -133,7 +133,7 @@ class RunningContainer:
 
         return enter
 
-    def shim_settings(self, environment: Dict[str, str], needed: Dict[str, str]) -> Dict[str, str]:
+    def shim_settings(self, environment: dict[str, str], needed: dict[str, str]) -> dict[str, str]:
         """Return the variables that preload/container.c reads, and those that make servers start one worker.
 
         `needed` has what the shim adds to an empty environment.
@@ -142,14 +142,14 @@ class RunningContainer:
         settings["SPARE_SHIM_LAUNCH"] = str(self._launch_path)
         if environment.get("PYTHONDONTWRITEBYTECODE"):  # In a lane, compiling a read-only hook counts as a write.
             settings["PYTHONDONTWRITEBYTECODE"] = "1"
-        options = "%s %s" % (environment.get("GUNICORN_CMD_ARGS", ""), _GUNICORN_OPTIONS)
-        kept = "\t".join("%s=%s" % item for item in {**needed, **settings}.items())
+        options = "{} {}".format(environment.get("GUNICORN_CMD_ARGS", ""), _GUNICORN_OPTIONS)
+        kept = "\t".join("{}={}".format(*item) for item in {**needed, **settings}.items())
         workers = {"WEB_CONCURRENCY": "1"} if environment.get("WEB_CONCURRENCY", "0") != "0" else {}
         return {**settings, **workers, "GUNICORN_CMD_ARGS": options.strip(), "SPARE_SHIM_KEEPS": kept}
 
     # ── the server ──
 
-    def launch(self) -> Optional[Launch]:
+    def launch(self) -> Launch | None:
         """Return how the server of the first lane was started, if it has loaded the shim."""
         return parse_launch(os.pread(self._launch, min(os.fstat(self._launch).st_size, _LAUNCH_BYTES_MAX), 0))
 
@@ -171,7 +171,7 @@ class RunningContainer:
             raise StartFailed("the container does not listen on the HTTP port itself")
         others = companions(launch.process_id, tag)
         if others:
-            raise StartFailed("the container runs %s beside its server" % ", ".join(others))
+            raise StartFailed("the container runs {} beside its server".format(", ".join(others)))
         return launch
 
     def is_main(self, process: Process) -> bool:
@@ -183,7 +183,7 @@ class RunningContainer:
 
 def lane_description(description: Description, lane: int) -> Description:
     """Return the description with the port to which the shim moves the server of an additional lane."""
-    first, own = description.http_address, "tcp:127.0.0.1:%d" % (_LANE_PORT_BASE + lane)
+    first, own = description.http_address, "tcp:127.0.0.1:%s" % (_LANE_PORT_BASE + lane)
     processes = [
         replace(spec, ready_address=own) if spec.ready_address == first else spec for spec in description.processes
     ]

@@ -1,9 +1,10 @@
 """Finds out what a container's entry point has started. The *server* is the program that has bound the HTTP port."""
 
 import os
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Collection, Dict, List, NamedTuple, Optional, Set
+from typing import NamedTuple
 
 from exec_wrapper.adapters.container.tree import Account
 from exec_wrapper.adapters.http import process_table
@@ -18,8 +19,8 @@ class Launch(NamedTuple):
     account: Account
     program: str
     directory: str
-    command: List[str]
-    environment: Dict[str, str]
+    command: list[str]
+    environment: dict[str, str]
 
     @property
     def digest(self) -> int:
@@ -27,9 +28,9 @@ class Launch(NamedTuple):
         return digest_of(*self.command)
 
     @property
-    def traits(self) -> Set[str]:
+    def traits(self) -> set[str]:
         """Its directory and variables, in which it may differ from another launch of the same command line."""
-        return {self.directory, *("%s=%s" % item for item in self.environment.items())}
+        return {self.directory, *("{}={}".format(*item) for item in self.environment.items())}
 
 
 def digest_of(*words: str) -> int:
@@ -40,7 +41,7 @@ def digest_of(*words: str) -> int:
     return digest
 
 
-def parse_launch(record: bytes) -> Optional[Launch]:
+def parse_launch(record: bytes) -> Launch | None:
     """Parse what `record_launch` in preload/container.c has written. Return None if it is incomplete."""
     try:
         numbers, program, directory, *rest, end = os.fsdecode(record).split("\0")
@@ -52,7 +53,7 @@ def parse_launch(record: bytes) -> Optional[Launch]:
     return Launch(process_id, account, program, directory, rest[:argument_count], environment) if end == "." else None
 
 
-def companions(server_id: int, tag: int) -> List[str]:
+def companions(server_id: int, tag: int) -> list[str]:
     """Return the names of the application's processes that are neither above nor below the server."""
     found = process_table.inspect_all(process_table.tagged(tag))
     for pid in process_table.descendants(server_id):
@@ -62,22 +63,22 @@ def companions(server_id: int, tag: int) -> List[str]:
     return sorted({info.name for info in found.values()})
 
 
-def listeners(process_ids: Collection[int]) -> Dict[int, Set[int]]:
+def listeners(process_ids: Collection[int]) -> dict[int, set[int]]:
     """Return those of the processes that listen on each TCP port."""
     ports = {}
     for table in ("tcp", "tcp6"):
         with suppress(FileNotFoundError):
             for fields in map(str.split, Path("/proc/thread-self/net", table).read_text(encoding="ascii").splitlines()):
                 if fields[3] == _LISTENING:
-                    ports["socket:[%s]" % fields[9]] = int(fields[1].rpartition(":")[2], 16)
-    found: Dict[int, Set[int]] = {}
+                    ports[f"socket:[{fields[9]}]"] = int(fields[1].rpartition(":")[2], 16)
+    found: dict[int, set[int]] = {}
     for process_id in process_ids:
         for target in ports.keys() & process_table.open_paths(process_id).values():
             found.setdefault(ports[target], set()).add(process_id)
     return found
 
 
-def unix_listeners() -> Set[str]:
+def unix_listeners() -> set[str]:
     """Return the Unix sockets that accept connections, as the links in /proc name them."""
     rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines()[1:])
-    return {"socket:[%s]" % row[6] for row in rows if len(row) > 6 and row[3] == "%08X" % _ACCEPTS}
+    return {f"socket:[{row[6]}]" for row in rows if len(row) > 6 and row[3] == f"{_ACCEPTS:08X}"}

@@ -2,8 +2,9 @@
 
 import os
 import stat
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from typing import Collection, Iterator, List, NamedTuple, Optional, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.adapters.errors import StartFailed
 
@@ -19,7 +20,7 @@ class Account(NamedTuple):
 
     user_id: int
     group_id: int
-    groups: List[int]
+    groups: list[int]
     home: str
 
 
@@ -39,7 +40,7 @@ class Tree:
 
     def resolve(self, inner: str) -> str:
         """Return the guest's path, which has no links and need not exist. A running container may add a link later."""
-        done: List[str] = []
+        done: list[str] = []
         rest, link_count = inner.split("/"), 0
         while rest:
             name = rest.pop(0)
@@ -51,7 +52,7 @@ class Tree:
             elif os.path.islink(path):
                 link_count += 1
                 if link_count > _LINKS_MAX:
-                    raise StartFailed("%s in the container image is a loop of links; correct the image" % inner)
+                    raise StartFailed(f"{inner} in the container image is a loop of links; correct the image")
                 target = os.readlink(path)
                 done, rest = [] if target.startswith("/") else done, target.split("/") + rest
             else:
@@ -76,7 +77,7 @@ class Tree:
         finally:
             os.close(descriptor)
 
-    def make_directory(self, inner: str, owner: Optional[Account] = None, mode: int = 0o755) -> str:
+    def make_directory(self, inner: str, owner: Account | None = None, mode: int = 0o755) -> str:
         """Create a directory unless the image has it, and return the guest's path."""
         path = self.resolve(inner)
         is_new = not os.path.lexists(path)
@@ -94,11 +95,11 @@ class Tree:
                 with open(os.open(name, os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory), "rb") as file:
                     content = file.read(_TEXT_BYTES_MAX + 1)
                 if len(content) > _TEXT_BYTES_MAX:
-                    raise StartFailed("%s in the container image exceeds %d bytes" % (inner, _TEXT_BYTES_MAX))
+                    raise StartFailed(f"{inner} in the container image exceeds {_TEXT_BYTES_MAX} bytes")
                 return content
         return b""
 
-    def write(self, inner: str, content: bytes, mode: Optional[int] = None) -> str:
+    def write(self, inner: str, content: bytes, mode: int | None = None) -> str:
         """Replace a file or a link, and return the guest's path. A file keeps its owner, and by default its mode."""
         parent, name = self.resolve(os.path.dirname(inner)), os.path.basename(inner)
         owner, old_mode = (0, 0), 0o644
@@ -106,7 +107,7 @@ class Tree:
             with suppress(FileNotFoundError):
                 old = os.lstat(name, dir_fd=directory)
                 if stat.S_ISDIR(old.st_mode):
-                    raise StartFailed("cannot write the file %s, which is a directory in the container image" % inner)
+                    raise StartFailed(f"cannot write the file {inner}, which is a directory in the container image")
                 if stat.S_ISREG(old.st_mode):
                     owner, old_mode = (old.st_uid, old.st_gid), old.st_mode & 0o777
                 os.unlink(name, dir_fd=directory)  # It may be one of the many names of BusyBox.
@@ -121,7 +122,7 @@ class Tree:
         with suppress(FileNotFoundError), self._directory(self.resolve(os.path.dirname(inner))) as directory:
             os.unlink(os.path.basename(inner), dir_fd=directory)
 
-    def files(self, top: str = "/", skipped: Collection[str] = ()) -> Iterator[Tuple[str, "os.DirEntry[str]"]]:
+    def files(self, top: str = "/", skipped: Collection[str] = ()) -> Iterator[tuple[str, "os.DirEntry[str]"]]:
         """Yield all but directories below `top`, with their inner paths. `skipped` has paths of the guest."""
         pending = [self.resolve(top)]
         while pending:
@@ -145,10 +146,10 @@ class Tree:
             ids = [int(record[3]) if record[3].isdecimal() else 0]
             ids += [int(fields[2]) for fields in groups if record[0] and record[0] in fields[3].split(",")]
         if max(user_id, *ids) > _ID_MAX:
-            raise StartFailed("user %r has an id above %d; set another user under [container]" % (user, _ID_MAX))
+            raise StartFailed(f"user {user!r} has an id above {_ID_MAX}; set another user under [container]")
         return Account(user_id, ids[0], sorted(set(ids)), home)
 
-    def _records(self, inner: str) -> List[List[str]]:
+    def _records(self, inner: str) -> list[list[str]]:
         """Return the valid lines of /etc/passwd or /etc/group as fields, padded with empty ones."""
         lines = (line.strip().split(":") + [""] * 6 for line in os.fsdecode(self.read(inner)).splitlines())
         return [fields for fields in lines if fields[2].isdecimal() and not fields[0].startswith("#")]
@@ -159,11 +160,11 @@ def is_below(path: str, directory: str) -> bool:
     return path == directory or path.startswith(directory + "/")
 
 
-def _find(records: List[List[str]], name: str, kind: str) -> List[str]:
+def _find(records: list[list[str]], name: str, kind: str) -> list[str]:
     """Return the record with this name or number. Make one up for a number or for root if there is none."""
     for record in records:
         if int(record[2]) == int(name) if name.isdecimal() else record[0] == name:
             return record
     if name.isdecimal() or name == "root":
         return ["", "", name if name.isdecimal() else "0", "", "", ""]
-    raise StartFailed("the container image has no %s %r; name one that it has, or give a number" % (kind, name))
+    raise StartFailed(f"the container image has no {kind} {name!r}; name one that it has, or give a number")

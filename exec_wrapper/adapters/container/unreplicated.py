@@ -10,9 +10,9 @@ import os
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
-from typing import Callable, Deque, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.tree import Tree
@@ -38,19 +38,19 @@ class UnreplicatedFiles:
     """Reports one file for each of the first few directories. Does nothing for a service without a container."""
 
     def __init__(
-        self, description: Description, container: Optional[RunningContainer], notify: Callable[[Notice], None]
+        self, description: Description, container: RunningContainer | None, notify: Callable[[Notice], None]
     ) -> None:
         """`notify` is called in another thread."""
         self._notify = notify
         self._skipped = {top for store in selections(description) for top in store.tops()}
         self._lock = threading.Lock()
-        self._periods: Deque[List[float]] = deque(maxlen=_PERIODS_MAX)
+        self._periods: deque[list[float]] = deque(maxlen=_PERIODS_MAX)
         """The begin of the first request and the end of the last, for each start of the application."""
         self._is_period_open = False
         self._request_count = 0
         self._due, self._closed = threading.Event(), threading.Event()
-        self._reported: Set[str] = set()
-        self._thread: Optional[threading.Thread] = None
+        self._reported: set[str] = set()
+        self._thread: threading.Thread | None = None
         if container is not None:
             self._skipped.update(container.view.points)
             self._skipped.update(map(container.tree.resolve, ("/var/log", *container.spec.excluded)))

@@ -7,9 +7,9 @@ administrator; the container reaches them by TCP.
 import os
 import shutil
 import stat
+from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Iterable, List, Optional
 
 from exec_wrapper.adapters.container.tree import Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
@@ -25,7 +25,7 @@ _LANE_DIRECTORIES = ("/tmp", "/var/tmp", "/run", "/var/run", "/dev/shm")  # noqa
 _COPY_MIB_MAX = 32
 
 
-def show_own_processes(tree: Optional[Tree]) -> None:
+def show_own_processes(tree: Tree | None) -> None:
     """Give the calling process a /proc for its namespace of process ids, in a container's tree or in the guest."""
     path = tree.resolve("/proc") if tree else "/proc"
     mounts.enter_private_namespace()
@@ -48,7 +48,7 @@ class View:
     def __init__(self, tree: Tree, description: Description) -> None:
         """Make the mounts, in the namespace of the adapter."""
         self._tree = tree
-        self.points: List[str] = []
+        self.points: list[str] = []
         """The guest's paths of the mounts."""
         self.volumes = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
         self.check_volumes()
@@ -96,7 +96,9 @@ class View:
         for path in filter(tree.contains, self.volumes):
             if (target := tree.resolve(tree.inner(path))) != path:
                 pair = (tree.inner(path), tree.inner(target))
-                raise StartFailed("the container has turned %s into a link; name its target, %s, in `state`" % pair)
+                raise StartFailed(
+                    "the container has turned {} into a link; name its target, {}, in `state`".format(*pair)
+                )
 
     def _point(self, inner: str, is_directory: bool = True) -> str:
         """Create and record a mount point, and return its path in the guest. It may overlap no other, and no volume."""
@@ -104,8 +106,8 @@ class View:
         for other in (*self.points, *self.volumes):
             if is_below(path, other) or is_below(other, path):
                 raise StartFailed(
-                    "the adapter needs %s in the container, but that overlaps %s; remove the volume or the link"
-                    % (inner, self._tree.inner(other))
+                    f"the adapter needs {inner} in the container, but that overlaps {self._tree.inner(other)}; "
+                    "remove the volume or the link"
                 )
         if is_directory:
             self._tree.make_directory(inner)
@@ -154,7 +156,7 @@ class View:
                 original = os.open(path, os.O_PATH)
                 try:
                     mounts.mount_empty(path)
-                    self._copy("/proc/self/fd/%d/." % original, path, _COPY_MIB_MAX << 20)
+                    self._copy(f"/proc/self/fd/{original}/.", path, _COPY_MIB_MAX << 20)
                 finally:
                     os.close(original)
                 done.append(path)
@@ -174,7 +176,7 @@ class View:
         elif stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
             bytes_left -= status.st_size
             if bytes_left < 0:
-                raise StartFailed("a lane copies at most %d MiB, and %s exceeds that" % (_COPY_MIB_MAX, path))
+                raise StartFailed(f"a lane copies at most {_COPY_MIB_MAX} MiB, and {path} exceeds that")
             shutil.copyfile(source, path, follow_symlinks=False)
         else:
             return bytes_left

@@ -11,9 +11,10 @@ import re
 import signal
 import subprocess
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Callable, Iterator, List, NamedTuple, Optional, Set
+from typing import NamedTuple
 
 from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
 from exec_wrapper.adapters.errors import JobFailed
@@ -85,22 +86,22 @@ class KeptDaemon:
         """See `Life.history`."""
         self.sequence = 0
         """The sequence number of its last run."""
-        self.cut_us: Optional[int] = None
+        self.cut_us: int | None = None
         """The agreed time of that run, if it was cut."""
-        self.calls: List[OpenCall] = []
+        self.calls: list[OpenCall] = []
         """Its calls that wait for an answer. Between runs, the ledger has parked the first."""
         self._point_count = self._paused_at = self._served_at = 0
         """Its points so far, and that count when it last held no lock and when it last waited for the server."""
         self._calls_server = False
-        self._sessions: List[Set[int]] = [set() for _ in self._databases]
-        self.signals: Set[int] = set()
+        self._sessions: list[set[int]] = [set() for _ in self._databases]
+        self.signals: set[int] = set()
         """The signals that the application has sent it since its last run."""
-        self.signal_us: Optional[int] = None
+        self.signal_us: int | None = None
         """Its time when it got the stop signal."""
         self._killed_at_ns = NEVER
-        self._signalled: Set[int] = set()
+        self._signalled: set[int] = set()
 
-    def open_paths(self) -> List[str]:
+    def open_paths(self) -> list[str]:
         """Return the files and directories that it has open, or has mapped for writing."""
         found = ({**process_table.open_paths(pid), **mapped_paths(pid)} for pid in process_table.tagged(self._tag))
         return [path for paths in found for path in paths.values()]
@@ -192,7 +193,7 @@ class KeptDaemon:
             database.kept_sessions = others | own
 
     @property
-    def programs(self) -> List[str]:
+    def programs(self) -> list[str]:
         """The names of its processes."""
         return [info.name for info in process_table.inspect_all(process_table.tagged(self._tag)).values()]
 
@@ -253,27 +254,27 @@ class KeptDaemon:
             _signal_first_thread(pid, signal.SIGTERM if runs_crontabs else self._stop_signal)
         return bool(tops)
 
-    def _end_of_life(self, report: Report) -> Optional[str]:
+    def _end_of_life(self, report: Report) -> str | None:
         """Return None while the life goes on, and otherwise `Ending.failure`. It ends with its first process."""
         is_stopping, is_late = self.signal_us is not None, self._supervisor.now_ns >= self._killed_at_ns
         status = self._child.wait() if report.state == ENDED else self._child.poll() if report.state == IDLE else None
         is_working = report.state != ENDED and (status is None or not IDLE_PROGRAMS.issuperset(self.programs))
         if is_working and is_late:
-            return "it has not exited within stop_grace_s, %d s, after its stop signal" % self._grace_s
+            return f"it has not exited within stop_grace_s, {self._grace_s} s, after its stop signal"
         if is_working and (status is None or is_stopping or (self._detaches and not status)):
             return None
         status = report.failed_status if is_stopping and report.failed_status else status
         signals = (self._stop_signal, signal.SIGTERM) if is_stopping else ()
         # Dying of the stop signal is no failure. A shell reports that as 128 plus the signal's number.
         if status not in (0, *(-number for number in signals), *(128 + number for number in signals)):
-            return "it has exited with status %s" % status
+            return f"it has exited with status {status}"
         return "it has exited and left processes behind; it must stay in the foreground" if is_working else ""
 
 
 def _signal_first_thread(process_id: int, number: int) -> None:
     """Signal a process's main thread, as Linux prefers. While that waits for its turn, kill(2) would pick another."""
     with suppress(FileNotFoundError, ProcessLookupError):
-        status = Path("/proc/%d/status" % process_id).read_text(errors="replace")
+        status = Path(f"/proc/{process_id}/status").read_text(errors="replace")
         blocked = int(status.partition("\nSigBlk:")[2].split()[0], 16)
         if blocked >> (number - 1) & 1 or "\nState:\tZ" in status:
             os.kill(process_id, number)

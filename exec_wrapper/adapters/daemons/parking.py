@@ -12,9 +12,9 @@ import os
 import re
 import signal
 import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, Dict, Iterator, List, Optional, Set, Tuple
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import Launch, digest_of, listeners, parse_launch, unix_listeners
@@ -36,13 +36,13 @@ _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal
 _notes = logging.getLogger(NOTES_LOGGER)
 
 
-def is_cron(programs: List[str]) -> bool:
+def is_cron(programs: list[str]) -> bool:
     """Return whether one of these programs runs crontabs."""
     return bool(_CRON.search(" ".join(programs)))
 
 
 def _entry_file(description: Description, suffix: object) -> Path:
-    return Path(description.run_directory, "launch-%s" % suffix)
+    return Path(description.run_directory, f"launch-{suffix}")
 
 
 def make_entry_file(description: Description, suffix: object) -> None:
@@ -58,7 +58,7 @@ def remove_entry_file(description: Description, suffix: object) -> None:
     _entry_file(description, suffix).unlink(missing_ok=True)
 
 
-def _entries(description: Description, suffix: object) -> Iterator[Tuple[int, Launch]]:
+def _entries(description: Description, suffix: object) -> Iterator[tuple[int, Launch]]:
     """Yield the id of each process that has written an entry, and the launch of its program."""
     with open(os.open(_entry_file(description, suffix), os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
         while head := re.fullmatch(rb"(\d{1,9}) (\d{1,7})\n", file.readline(32)):
@@ -66,12 +66,12 @@ def _entries(description: Description, suffix: object) -> Iterator[Tuple[int, La
                 yield int(head[1]), launch
 
 
-def parked_launch(description: Description, index: int) -> Optional[Launch]:
+def parked_launch(description: Description, index: int) -> Launch | None:
     """Return how the container has last started a daemon, if it has."""
     return next((launch for _, launch in _entries(description, index)), None)
 
 
-def take_signals(description: Description) -> List[Tuple[int, int]]:
+def take_signals(description: Description) -> list[tuple[int, int]]:
     """Return the new signals as (target, signal). A target is a process id in a build, and else a daemon's index."""
     with open(os.open(_entry_file(description, "signals"), os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
         sent = re.findall(rb"(\d{1,9}) (\d{1,2})\n", file.read())
@@ -81,7 +81,7 @@ def take_signals(description: Description) -> List[Tuple[int, int]]:
 
 def find_lasting(
     description: Description, container: RunningContainer, tag: int, stop: Callable[[], None]
-) -> List[Lasting]:
+) -> list[Lasting]:
     """Return the daemons of a container that has just started, and `stop` it. Warn of those that cannot be parked."""
     found = _look(description, container, tag)
     if any(found) or container.spec.runs_daemons:  # A manager may start its programs after the server.
@@ -94,12 +94,12 @@ def find_lasting(
     # A manager that starts a program through a shell signals the shell's group.
     signals = {pid: signals[up] for pid, up in parents.items() if up in shells and up in signals} | signals
     marked = [(launch, detaches, _mark(launch, [rival for rival, _ in launches])) for launch, detaches in launches]
-    lasting: Dict[Tuple[int, str], Lasting] = {}
+    lasting: dict[tuple[int, str], Lasting] = {}
     # The shim takes the first that matches, so one without a mark comes last.
     for launch, detaches, mark in sorted(marked, key=lambda item: (item[0].command, not item[2], item[2] or "")):
         name = base = _name_of(launch)
         while name in [spec.name for spec in description.daemons] + [daemon.name for daemon in lasting.values()]:
-            name = "%s-%d" % (base, int(name[len(base) + 1 :] or 1) + 1)
+            name = f"{base}-{int(name[len(base) + 1 :] or 1) + 1}"
         if mark is None:
             unparkable.append("each variant of " + base)
         stop_signal = signals.get(launch.process_id, "SIGTERM")
@@ -121,7 +121,7 @@ def find_lasting(
     return kept
 
 
-def _mark(launch: Launch, launches: List[Launch]) -> Optional[str]:
+def _mark(launch: Launch, launches: list[Launch]) -> str | None:
     """Return a variable or a directory that distinguishes a launch from the others with its command line.
 
     The result is empty if no mark is needed, and None if there is none. A variable that ends in `_NAME` is preferred,
@@ -133,7 +133,7 @@ def _mark(launch: Launch, launches: List[Launch]) -> Optional[str]:
     return "" if all(launch.traits < traits for traits in rivals) else None
 
 
-def _stop_signals(description: Description, stop: Callable[[], None]) -> Dict[int, str]:
+def _stop_signals(description: Description, stop: Callable[[], None]) -> dict[int, str]:
     """Return the first signal with which the container has asked each of its processes to exit during `stop`."""
     make_entry_file(description, "signals")
     stop()
@@ -144,15 +144,15 @@ def _stop_signals(description: Description, stop: Callable[[], None]) -> Dict[in
 
 def _look(
     description: Description, container: RunningContainer, tag: int
-) -> Tuple[List[Tuple[Launch, bool]], List[str]]:
+) -> tuple[list[tuple[Launch, bool]], list[str]]:
     """Return the launches of the daemons with `Lasting.detaches`, and the names of what cannot be parked."""
     infos = process_table.inspect_all(container.process_ids())
     parents = {pid: info.parent for pid, info in infos.items() if process_table.has_tag(pid, tag)}
     launches = dict(_entries(description, "all"))
     needed = _serving(parents, launches)
     serving_origins = {launches[pid].process_id for pid in needed if pid in launches}
-    found: List[Tuple[Launch, bool]] = []
-    unparkable: List[str] = []
+    found: list[tuple[Launch, bool]] = []
+    unparkable: list[str] = []
     # Begin at the topmost processes that serve no requests, and descend through those that only wait.
     pending = [pid for pid in parents if pid not in needed and (parents[pid] in needed or parents[pid] not in parents)]
     for pid in pending:
@@ -177,11 +177,11 @@ def _look(
     return found, unparkable
 
 
-def _is_piped(pid: int, parents: Dict[int, int], launches: Dict[int, Launch]) -> bool:
+def _is_piped(pid: int, parents: dict[int, int], launches: dict[int, Launch]) -> bool:
     """Whether it forms a pipeline with a sibling. A daemon is started without that."""
 
     def stream(process_id: int, number: int) -> str:
-        return process_table.open_paths(process_id).get("/proc/%d/fd/%d" % (process_id, number), "")
+        return process_table.open_paths(process_id).get(f"/proc/{process_id}/fd/{number}", "")
 
     siblings = [other for other in launches if other != pid and parents.get(other) == parents[pid]]
     working = [other for other in siblings if os.path.basename(launches[other].command[0]) not in IDLE_PROGRAMS]
@@ -190,7 +190,7 @@ def _is_piped(pid: int, parents: Dict[int, int], launches: Dict[int, Launch]) ->
     return any(output == source and output.startswith("pipe:") for output, source in ends)
 
 
-def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
+def _serving(parents: dict[int, int], launches: dict[int, Launch]) -> set[int]:
     """Return the processes that may work for requests, and their ancestors.
 
     These listen on a socket, are forks of one that does, or read from a pipe that such a process writes to.
@@ -212,9 +212,9 @@ def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
     return needed | _above(needed, parents)
 
 
-def _above(process_ids: Set[int], parents: Dict[int, int]) -> Set[int]:
+def _above(process_ids: set[int], parents: dict[int, int]) -> set[int]:
     """Return the ancestors of the processes."""
-    found: Set[int] = set()
+    found: set[int] = set()
     while process_ids := {parents[pid] for pid in process_ids if parents[pid] in parents} - found:
         found |= process_ids
     return found
@@ -227,16 +227,16 @@ def _is_end(link: str, path: str, mode: int) -> bool:
     return False
 
 
-def _is_paired(paths: Dict[str, str]) -> bool:
+def _is_paired(paths: dict[str, str]) -> bool:
     """Whether the standard input is a socket. Node.js gives its children sockets in place of pipes."""
     return any(link.endswith("/fd/0") and path.startswith("socket:") for link, path in paths.items())
 
 
-def _is_shell(command: List[str]) -> bool:
+def _is_shell(command: list[str]) -> bool:
     return os.path.basename(command[0]).lstrip("-") in _SHELLS
 
 
-def _is_one_line(command: List[str]) -> bool:
+def _is_one_line(command: list[str]) -> bool:
     """Whether this is `sh -c` with a command that neither loops nor sleeps."""
     return _is_shell(command) and command[1:2] == ["-c"] and not _LOOP.search(" ".join(command))
 

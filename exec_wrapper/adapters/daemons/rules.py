@@ -5,8 +5,9 @@ The daemon is frozen except in a *run*, an ordered request. A run is *cut* once 
 the system calls that may begin a change of a store. The rules Z1 to Z9 are in docs/internals/rules/daemons.md.
 """
 
+from collections.abc import Mapping
 from enum import Enum, auto
-from typing import Mapping, NamedTuple, Optional
+from typing import NamedTuple
 
 from exec_wrapper.protocol import outside_messages as m
 
@@ -55,7 +56,7 @@ class Life(NamedTuple):
     @property
     def token(self) -> str:
         """The name of its next step, which the gateway repeats in its `work` message."""
-        return "%s.%d" % (m.RUN if self.history else m.START, self.number)
+        return f"{m.RUN if self.history else m.START}.{self.number}"
 
 
 class Step(Enum):
@@ -85,7 +86,7 @@ def is_due(life: Life, now_us: int) -> bool:
     return bool(life.history) or not life.paused_us <= now_us < life.not_before_us
 
 
-def choose_step(life: Life, token: str, failure: str, now_us: int, own_history: Optional[str]) -> Step:
+def choose_step(life: Life, token: str, failure: str, now_us: int, own_history: str | None) -> Step:
     """Decide on a `work` message. `own_history` is that of this replica's daemon, or None if it has none (Z2)."""
     kind, _, number = token.partition(".")
     # The token is for another life, would start a daemon that runs, or would continue one that does not.
@@ -138,7 +139,7 @@ def before_restart(life: Life, now_us: int) -> Life:
 def alarm_of(name: str, life: Life) -> str:
     """Return the text of the condition `daemon_failing`, or an empty string."""
     is_alarming = life.failure and life.failures >= FAILURES_ALARMING
-    return "daemon %s: %s" % (name, life.failure) if is_alarming else ""
+    return f"daemon {name}: {life.failure}" if is_alarming else ""
 
 
 def first_time_us(life: Life, now_us: int, is_cron: bool) -> int:
@@ -162,7 +163,7 @@ def first_budget(life: Life) -> int:
     return max(POINTS_FIRST >> 2 * min(life.failures, 8), 1)
 
 
-def next_budget(budget: int, cut_us: Optional[int], now_us: int) -> int:
+def next_budget(budget: int, cut_us: int | None, now_us: int) -> int:
     """Return the budget of the next run: more after a quick cut run, and less after a slow one (Z4).
 
     `cut_us` is the agreed time of the last run, if that was cut. The next follows at once, so `now_us` shows its

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import time
 from collections import deque
-from typing import Deque, Dict, List, NamedTuple, Optional, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.adapters.container.server import Launch
 from exec_wrapper.adapters.daemons import parking, rules
@@ -41,7 +41,7 @@ class _Known(NamedTuple):
 
     number: int
     spec: Process
-    parked: Optional[int]
+    parked: int | None
     """Its index in `Container.lasting`, if the container starts it."""
 
 
@@ -53,7 +53,7 @@ class Daemons:
         self._upkeep, self._keeper, self._service = upkeep, keeper, upkeep.service
         description, container = upkeep.description, upkeep.description.container
         lasting = container.lasting if container and container.runs_daemons else []
-        specs: List[Tuple[Process, Optional[int]]] = [(spec, None) for spec in description.daemons]
+        specs: list[tuple[Process, int | None]] = [(spec, None) for spec in description.daemons]
         for index, daemon in enumerate(lasting):
             assert container is not None
             parking.make_entry_file(description, index)
@@ -64,11 +64,11 @@ class Daemons:
             parking.make_entry_file(description, "signals")
         self._service.shim.park([(daemon.digest, daemon.mark, daemon.detaches) for daemon in lasting])
         self._known = {spec.name: _Known(number, spec, index) for number, (spec, index) in enumerate(specs, 1)}
-        self._kept: Dict[str, KeptDaemon] = {}
-        self._own_leftovers: Dict[str, List[str]] = {}  # The pid files and sockets to remove when a daemon is killed.
-        self._changes: Deque[int] = deque(maxlen=_CHANGES_MAX)
+        self._kept: dict[str, KeptDaemon] = {}
+        self._own_leftovers: dict[str, list[str]] = {}  # The pid files and sockets to remove when a daemon is killed.
+        self._changes: deque[int] = deque(maxlen=_CHANGES_MAX)
         """The sequence numbers of the last updates."""
-        self._may_have_lost_files: List[str] = []
+        self._may_have_lost_files: list[str] = []
         self._alarm, self._alarm_version = "", -1
 
     def __bool__(self) -> bool:
@@ -96,7 +96,7 @@ class Daemons:
             assert self._service.container is not None
             self._service.container.tree.remove(inner)
 
-    def _own_history(self, name: str) -> Optional[str]:
+    def _own_history(self, name: str) -> str | None:
         """Return the history of this replica's daemon, or None if it has none.
 
         If an undo or an update has replaced a file that the daemon has open, this first kills the daemon.
@@ -114,7 +114,7 @@ class Daemons:
     def _life(self, name: str) -> Life:
         return rules.read_life(self._keeper.store, name)
 
-    def waiting(self, timestamp_us: int) -> Dict[str, str]:
+    def waiting(self, timestamp_us: int) -> dict[str, str]:
         """Return the token of the next step of each daemon that has one."""
         lives = ((name, self._life(name)) for name in self._known)
         return {m.DAEMON + name: life.token for name, life in lives if rules.is_due(life, timestamp_us)}
@@ -130,7 +130,7 @@ class Daemons:
         changed = {rules.key_of(name): m.pack(life) for name, life in lives.items() if life != self._life(name)}
         return Verdict(http.HttpReply(*status, [], []), dict(changed))
 
-    def take_notices(self, repeats: bool = False) -> List[Notice]:
+    def take_notices(self, repeats: bool = False) -> list[Notice]:
         """Return the condition about failing daemons, if it has changed."""
         if self._alarm_version == self._keeper.store.version and not repeats:
             return []
@@ -140,7 +140,7 @@ class Daemons:
 
     # ── steps ──
 
-    def plan(self, execution: Execution) -> Tuple[Step, Optional[Verdict]]:
+    def plan(self, execution: Execution) -> tuple[Step, Verdict | None]:
         """Return the step for a message, and its verdict unless it needs `run` or the daemon is lost."""
         job, now_us = execution.request.job, execution.ordered.timestamp_us
         assert job is not None
@@ -163,8 +163,8 @@ class Daemons:
     def _ended(self, name: str, life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
         failure = {_VOID_TEXT: "the replicas differ, or one has not kept it"}.get(failure, failure)
         if failure:
-            text = "daemon %s is restarted as after a crash, so a job in hand may be lost: %s" % (name, failure)
-            text += " (life %d)" % (life.number // 2 + 1)
+            text = f"daemon {name} is restarted as after a crash, so a job in hand may be lost: {failure}"
+            text += " (life %s)" % (life.number // 2 + 1)
             _logger.warning("%s", text)
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
         return rules.ended(life, now_us, failure, own_us)
@@ -225,7 +225,7 @@ class Daemons:
                     if self._kept[target].history:  # Otherwise it has no handlers yet, and finds its work anyway.
                         self._kept[target].signals.add(number)
                     if number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-                        text = "the container has stopped daemon %s, but the cell starts it again" % target
+                        text = f"the container has stopped daemon {target}, but the cell starts it again"
                         self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
 
     def _run(self, daemon: KeptDaemon, execution: Execution, life: Life, has_changed: bool) -> Ending:
@@ -297,7 +297,7 @@ class Daemons:
         return launch
 
 
-def is_for_daemon(job: Optional[Job]) -> bool:
+def is_for_daemon(job: Job | None) -> bool:
     """Return whether a `work` message, or the answer to a call, is for a daemon."""
     return job is not None and job.worker.startswith(m.DAEMON)
 

@@ -6,10 +6,11 @@ Source: Go's packages `debug/buildinfo` and `debug/gosym`.
 import mmap
 import re
 import struct
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Iterator, List, NamedTuple, Union
+from typing import NamedTuple
 
-Data = Union[bytes, bytearray, mmap.mmap]
+Data = bytes | bytearray | mmap.mmap
 LOAD, INTERPRETER = 1, 3
 EXECUTABLE, WRITABLE = 1, 2
 _HEAD = re.compile(rb"\x7fELF\x02\x01.{10}[\x02\x03]\0\x3e\0.{44}", re.DOTALL)
@@ -24,7 +25,7 @@ _EXIT = re.compile(re.escape(bytes.fromhex("8b7c2408 b8e7000000 0f05 c3")))
 """The code of `runtime.exit`."""
 
 
-class Unrecognized(Exception):  # noqa: N818 - it is a verdict
+class Unrecognized(Exception):
     """A Go program cannot run in a cell. The text gives the reason, as a sentence that lacks the program's name."""
 
 
@@ -56,7 +57,7 @@ def mapped(path: str) -> Iterator[Data]:
             yield data
 
 
-def segments(data: Data) -> List[Segment]:
+def segments(data: Data) -> list[Segment]:
     """Return the segments of a program for x86-64, and an empty list for any other data."""
     if not _HEAD.match(data[:64]):
         return []
@@ -82,7 +83,7 @@ def release_of(data: Data) -> str:
     return "an unknown release" if _NOTE in data[:_NOTES_BYTES] else ""
 
 
-def _data_sections(data: Data) -> List[int]:
+def _data_sections(data: Data) -> list[int]:
     """Return where the build information may begin. A program without sections has it first among its data."""
     places = [segment.start for segment in segments(data) if segment.kind == LOAD and segment.flags & WRITABLE]
     # e_shoff, e_shentsize, e_shnum
@@ -92,7 +93,7 @@ def _data_sections(data: Data) -> List[int]:
     return places + [start for flags, start in found if flags & 1 and start < len(data)]  # The writable sections.
 
 
-def functions(data: Data) -> List[Function]:
+def functions(data: Data) -> list[Function]:
     """Return all functions. Raises `Unrecognized`."""
     code = [segment for segment in segments(data) if segment.kind == LOAD and segment.flags & EXECUTABLE]
     exits = [found.start() for segment in code for found in _EXIT.finditer(data, segment.start, segment.end)]
@@ -107,7 +108,7 @@ def functions(data: Data) -> List[Function]:
     return [Function(name, start + first, start + end) for name, first, end in tables[0]]
 
 
-def _read_table(data: Data, head: int) -> List[Function]:
+def _read_table(data: Data, head: int) -> list[Function]:
     """Parse the function table (`pclntab`) at `head`. Return nothing if the bytes only happen to look like one."""
     if head + 72 > len(data):
         return []
@@ -115,7 +116,7 @@ def _read_table(data: Data, head: int) -> List[Function]:
     names, table = head + names, head + table
     if not (head < names < table and table + 8 * count + 4 <= len(data)):
         return []
-    words = struct.unpack_from("<%dI" % (2 * count + 1), data, table)
+    words = struct.unpack_from("<%sI" % (2 * count + 1), data, table)
     found = []
     for start, place, end in zip(words[::2], words[1::2], words[2::2]):  # noqa: B905 - for Python 3.9
         name = names + int.from_bytes(data[table + place + 4 : table + place + 8], "little")

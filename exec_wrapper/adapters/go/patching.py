@@ -11,7 +11,7 @@ that concern maps to the last two.
 import bisect
 import re
 import struct
-from typing import Dict, Iterator, List, Tuple
+from collections.abc import Iterator
 
 from exec_wrapper.adapters.go.binary import INTERPRETER, Data, Function, Unrecognized, functions, release_of, segments
 
@@ -62,9 +62,7 @@ def check_release(data: Data) -> None:
     release = release_of(data)
     found = re.match(r"go1\.(\d+)(\.\d+)?( |-X:|$)", release)
     if not found or int(found[1]) not in RELEASES:
-        raise Unrecognized(
-            "is built with %s, but SPARE knows only Go 1.%d to 1.%d" % (release, RELEASES[0], RELEASES[-1])
-        )
+        raise Unrecognized(f"is built with {release}, but SPARE knows only Go 1.{RELEASES[0]} to 1.{RELEASES[-1]}")
     if data[16] == _POSITION_INDEPENDENT and INTERPRETER not in [segment.kind for segment in segments(data)]:
         raise Unrecognized("is both static and position-independent, so its system calls look like those of a library")
 
@@ -76,13 +74,13 @@ def patch(data: Data) -> bytearray:
     named = {function.name: function for function in known}
     names = ("runtime.rand", "runtime.bootstrapRand", "runtime.mrandinit")
     if missing := [name for name in names if name not in named]:
-        raise Unrecognized("has a runtime without %s" % missing[0])
+        raise Unrecognized(f"has a runtime without {missing[0]}")
     generator, seeder, thread_start = (named[name] for name in names)
     found = _PROLOGUE.match(data, generator.start)
     code = _STREAM + _CONSTANT + bytes.fromhex(_SEQUENCE.format(state=found[1].hex())) if found else b""
     if not 0 < len(code) <= generator.end - generator.start:
-        raise Unrecognized("has a runtime whose generator is not that of %s" % release_of(data))
-    targets: Dict[int, int] = {}  # The new target of each call, by the offset of its instruction.
+        raise Unrecognized(f"has a runtime whose generator is not that of {release_of(data)}")
+    targets: dict[int, int] = {}  # The new target of each call, by the offset of its instruction.
     redirected_callees = set()
     for caller, place, callee in _calls(data, known, (generator.start, seeder.start)):
         if _OF_MAPS.match(caller.name) or (callee == generator.start and _seeds_map(data, place)):
@@ -91,7 +89,7 @@ def patch(data: Data) -> bytearray:
         elif caller == thread_start:  # It runs at any moment, and so must not draw from the stream.
             targets[place] = seeder.start
     if len(redirected_callees) < 2:
-        raise Unrecognized("has a runtime whose maps are not those of %s" % release_of(data))
+        raise Unrecognized(f"has a runtime whose maps are not those of {release_of(data)}")
     result = bytearray(data)
     result[generator.start : generator.start + len(code)] = code
     for place, target in targets.items():
@@ -103,7 +101,7 @@ def patch(data: Data) -> bytearray:
     return result
 
 
-def _calls(data: Data, known: List[Function], callees: Tuple[int, ...]) -> Iterator[Tuple[Function, int, int]]:
+def _calls(data: Data, known: list[Function], callees: tuple[int, ...]) -> Iterator[tuple[Function, int, int]]:
     """Yield the caller, the place and the callee of each direct call."""
     starts = [function.start for function in known]
     for found in re.compile(rb"\xe8(?=(.{4}))", re.DOTALL).finditer(data, starts[0], known[-1].end):

@@ -5,9 +5,9 @@ import logging
 import os
 import shutil
 import tempfile
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Callable, Collection, Iterator, List, Set, Union
 
 from exec_wrapper.adapters.container.server import listeners, unix_listeners
 from exec_wrapper.adapters.container.tree import Tree
@@ -50,16 +50,16 @@ def obstacle_in(path: str, data: Data) -> str:
     return ""
 
 
-def running_servers(process_ids: Collection[int], declared: Collection[int]) -> Set[str]:
+def running_servers(process_ids: Collection[int], declared: Collection[int]) -> set[str]:
     """Return the usable Go programs of the processes that listen on a socket or are `declared`."""
     owners, sockets = {pid for found in listeners(process_ids).values() for pid in found}, unix_listeners()
     owners.update(pid for pid in process_ids if sockets.intersection(process_table.open_paths(pid).values()))
-    paths = (os.path.realpath("/proc/%d/exe" % pid) for pid in (*owners, *declared))
+    paths = (os.path.realpath(f"/proc/{pid}/exe") for pid in (*owners, *declared))
     return {path for path in paths if is_go(path) and not obstacle(path)}
 
 
 def prepare_programs(
-    description: Description, servers: Collection[str], program_of: Callable[[Union[Process, Command]], str]
+    description: Description, servers: Collection[str], program_of: Callable[[Process | Command], str]
 ) -> Description:
     """Patch the Go programs that a supervisor will run, while none is running. Return the description that lists them.
 
@@ -79,7 +79,7 @@ def prepare_programs(
     if not (servers or has_daemons or description.settle_ms is not None):
         return description
     tree = Tree(container.root if container else "")
-    programs: List[GoProgram] = []
+    programs: list[GoProgram] = []
     for path in sorted(filter(is_go, wanted.union(_large_programs(tree) if container else ()))):
         shown = tree.inner(path) if tree.contains(path) else path
         try:
@@ -88,7 +88,7 @@ def prepare_programs(
             programs.append(replace(_patch_file(path, shown), is_server=path in servers))
         except Unrecognized as error:
             if path in servers:
-                raise StartFailed("the Go program %s %s" % (shown, error)) from error
+                raise StartFailed(f"the Go program {shown} {error}") from error
             if path in wanted:
                 _notes.warning("warning: the Go program %s %s, so its results may differ", shown, error)
     for program in programs:

@@ -2,8 +2,9 @@
 
 import os
 import time
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import List, Optional, Sequence, cast
+from typing import cast
 
 from exec_wrapper.adapters.http.runner import Runner
 from exec_wrapper.adapters.http.runner import Work as Work
@@ -57,7 +58,7 @@ class GenericAdapter:
         """See `ServiceAdapter`."""
         return self.sync_before(self.cursor())
 
-    def take_notices(self) -> List[Notice]:
+    def take_notices(self) -> list[Notice]:
         """Return what the operator should learn about the service, once."""
         return self._losses.take() + self._runner.take_notices()
 
@@ -77,7 +78,7 @@ class GenericAdapter:
                 self._upkeep.begin_request(RequestContext(self.cursor(), 0, bytes(32)))
                 self._upkeep.lanes.prevent_writes()
 
-    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""
         parsed = None if request.startswith((PREFIX, MESSAGE_START)) else http.parse_request(request)
         if parsed is None:

@@ -4,8 +4,8 @@ import os
 import pwd
 import stat
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Iterable, Iterator, Tuple
 
 from exec_wrapper.adapters.errors import DiskFull
 from exec_wrapper.protocol.description import Description, live_directories
@@ -17,7 +17,7 @@ _SMALL_BYTES = 1 << 20
 """A request that takes less is never stopped."""
 _COPIES = 3
 """What a request adds to a store is also written to the shadow, the pending changes and the journal."""
-_Files = Iterator[Tuple[str, os.stat_result]]
+_Files = Iterator[tuple[str, os.stat_result]]
 
 
 class DiskGuard:
@@ -39,7 +39,7 @@ class DiskGuard:
             if taken_bytes < _SMALL_BYTES:
                 continue
             if free_bytes < reserve_bytes:
-                raise DiskFull("it has taken %d MiB of the file system of %s" % (taken_bytes >> 20, place))
+                raise DiskFull(f"it has taken {taken_bytes >> 20} MiB of the file system of {place}")
             # The disk is tight if it could not take the copies of all that has been added.
             is_tight = place == description.state_directory and free_bytes < reserve_bytes + _COPIES * taken_bytes
             if not is_tight and taken_bytes < limit_bytes:
@@ -48,7 +48,7 @@ class DiskGuard:
             stored_bytes = min(_size(self._stored_files()), taken_bytes)
             written_bytes = min(stored_bytes + _size(self._scratch_files()), taken_bytes)
             if written_bytes >= limit_bytes or (is_tight and free_bytes < reserve_bytes + _COPIES * stored_bytes):
-                raise DiskFull("it has written %d MiB; raise disk_mib if that is intended" % (written_bytes >> 20))
+                raise DiskFull("it has written %s MiB; raise disk_mib if that is intended" % (written_bytes >> 20))
 
     def delete_scratch_files(self) -> None:
         """Delete the application's scratch files and excluded files that have changed since the request began."""
@@ -88,7 +88,7 @@ def _size(files: _Files) -> int:
     return sum(512 * status.st_blocks for _, status in files)
 
 
-def _free_bytes(places: Iterable[str]) -> Iterator[Tuple[str, Tuple[int, int]]]:
+def _free_bytes(places: Iterable[str]) -> Iterator[tuple[str, tuple[int, int]]]:
     """Yield each place that exists, with its free space and its reserve."""
     for place in places:
         with suppress(FileNotFoundError):

@@ -4,8 +4,8 @@ import re
 import select
 import socket
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
-from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, RequestTimeout
 from exec_wrapper.adapters.http.streams import StreamWatch
@@ -33,7 +33,7 @@ def exchange(
     body_bytes_max: int,
     on_wait: OnWait = lambda: None,
     alarms: Sequence[int] = (),
-    watch: Optional[StreamWatch] = None,
+    watch: StreamWatch | None = None,
 ) -> HttpReply:
     """Send the request and read the whole reply.
 
@@ -45,7 +45,7 @@ def exchange(
         RequestTimeout: the deadline has passed.
         EndlessReply: `watch` has given up an event stream.
     """
-    output: List[Union[bytes, memoryview]] = [request.head(), request.body]
+    output: list[bytes | memoryview] = [request.head(), request.body]
     with closing(_Connection(address, output, deadline_s, on_wait, alarms, watch)) as connection:
         try:
             return _read_reply(connection, request.method, body_bytes_max, watch)
@@ -54,13 +54,11 @@ def exchange(
             raise
 
 
-def _read_reply(
-    connection: "_Connection", method: bytes, body_bytes_max: int, watch: Optional[StreamWatch]
-) -> HttpReply:
+def _read_reply(connection: "_Connection", method: bytes, body_bytes_max: int, watch: StreamWatch | None) -> HttpReply:
     status, reason, lines = _read_head(connection)
     if watch is not None:
         watch.on_head(lines)
-    body: Optional[List[bytes]] = []
+    body: list[bytes] | None = []
     size = 0
     for piece in _read_body(connection, lines) if has_body(status, method) else ():
         if watch is not None:
@@ -96,16 +94,16 @@ class _Connection:
     def __init__(
         self,
         address: str,
-        output: Sequence[Union[bytes, memoryview]],
+        output: Sequence[bytes | memoryview],
         deadline_s: float,
         on_wait: OnWait,
         alarms: Sequence[int],
-        watch: Optional[StreamWatch] = None,
+        watch: StreamWatch | None = None,
     ) -> None:
         try:
             self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
         except OSError as error:
-            raise RequestFailed("cannot connect to %s: %s" % (address, error)) from error
+            raise RequestFailed(f"cannot connect to {address}: {error}") from error
         self._socket.setblocking(False)
         self._output = [memoryview(part) for part in output if len(part)]
         self._deadline_s = deadline_s
@@ -123,7 +121,7 @@ class _Connection:
         try:
             self._socket.shutdown(socket.SHUT_WR)
         except OSError as error:
-            raise RequestFailed("the connection broke: %s" % error) from error
+            raise RequestFailed(f"the connection broke: {error}") from error
 
     def hang_up(self, limit_s: float) -> bool:
         """Act like a client that has gone. Return whether the server closes the connection within `limit_s`."""
@@ -216,7 +214,7 @@ def _connect_loopback(port: int, timeout_s: float) -> socket.socket:
     return connection
 
 
-def _read_head(connection: _Connection) -> Tuple[int, bytes, List[bytes]]:
+def _read_head(connection: _Connection) -> tuple[int, bytes, list[bytes]]:
     while True:
         first, *lines = connection.read_until(b"\r\n\r\n").split(b"\r\n")
         match = _STATUS_LINE.fullmatch(first)
@@ -226,7 +224,7 @@ def _read_head(connection: _Connection) -> Tuple[int, bytes, List[bytes]]:
             return int(match[1]), match[2], lines
 
 
-def _read_body(connection: _Connection, lines: List[bytes]) -> Iterator[bytes]:
+def _read_body(connection: _Connection, lines: list[bytes]) -> Iterator[bytes]:
     if b"chunked" in (header_value(lines, b"transfer-encoding") or b"").lower():
         return _read_chunks(connection)
     length = header_value(lines, b"content-length")

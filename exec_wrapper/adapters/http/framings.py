@@ -1,7 +1,8 @@
 """Rewrites replies whose content is the same on every replica, but whose framing depends on timing. No I/O."""
 
 import re
-from typing import Callable, Dict, Iterator, List, NamedTuple, Sequence, Tuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol.http_messages import HttpReply, header_name, header_value
 
@@ -17,8 +18,8 @@ def reframe_git(body: bytes) -> bytes:
 
     git sends a packet for each read from a pipe. Source: gitprotocol-pack(5), "Packfile Data".
     """
-    pieces: List[bytes] = []
-    bands: Dict[bytes, List[bytes]] = {_GIT_PROGRESS: [], _GIT_DATA: [], _GIT_ERROR: []}
+    pieces: list[bytes] = []
+    bands: dict[bytes, list[bytes]] = {_GIT_PROGRESS: [], _GIT_DATA: [], _GIT_ERROR: []}
     position = 0
     while _GIT_LENGTH.match(body, position):
         end = position + max(int(body[position : position + 4], 16), 4)
@@ -33,7 +34,7 @@ def reframe_git(body: bytes) -> bytes:
     return b"".join([*pieces, *_git_packets(bands), body[position:]])
 
 
-def _git_packets(bands: Dict[bytes, List[bytes]]) -> Iterator[bytes]:
+def _git_packets(bands: dict[bytes, list[bytes]]) -> Iterator[bytes]:
     """Yield the packets for the content of the bands, and empty them."""
     for band, parts in bands.items():
         data = b"".join(parts)
@@ -48,7 +49,7 @@ def _git_packets(bands: Dict[bytes, List[bytes]]) -> Iterator[bytes]:
 class Framing(NamedTuple):
     """How to rewrite the bodies of some content types."""
 
-    content_types: Tuple[bytes, ...]
+    content_types: tuple[bytes, ...]
     rewrite: Callable[[bytes], bytes]
 
 

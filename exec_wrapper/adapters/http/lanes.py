@@ -24,11 +24,11 @@ import os
 import re
 import threading
 import time
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Dict, Iterable, Iterator, List, Optional
 
 from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, StartFailed
 from exec_wrapper.adapters.http import mounts
@@ -54,16 +54,16 @@ _UNMOUNT_ATTEMPTS = 100
 class _Lane:
     """One copy of the application."""
 
-    def __init__(self, service: Service, thread: Optional[ThreadPoolExecutor] = None) -> None:
+    def __init__(self, service: Service, thread: ThreadPoolExecutor | None = None) -> None:
         self.service = service
         self.thread = thread
         """Of an additional lane: the thread that is in its mount namespace, and that its processes end with."""
         self.is_stale = False  # Its workers must be replaced before its next read.
         self.is_mounted = False
-        self.writable: Dict[str, int] = {}
+        self.writable: dict[str, int] = {}
         """The excluded paths that an additional lane can write to, with their inode numbers."""
 
-    def read(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> Optional[HttpReply]:
+    def read(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> HttpReply | None:
         """Return None if something was refused. Raises `RequestFailed` or `StartFailed`."""
         if self.is_stale:
             self.service.replace_workers()
@@ -99,12 +99,12 @@ class Lanes:
         caches_rows = any(spec.replace_workers and not spec.caches_only_files for spec in description.processes)
         self._store_names = [OUTSIDE_STORE, *(spec.name for spec in description.stores)]
         self._cached_stores = {spec.name for spec in description.stores if caches_rows or spec.kind == "files"}
-        self._mounted: List[str] = []
+        self._mounted: list[str] = []
         self._lanes = [_Lane(service)]
         self._changed = threading.Condition()
         self._ready = self._lanes[:]
-        self._busy: List[_Lane] = []
-        self._starting: Optional[_Lane] = None
+        self._busy: list[_Lane] = []
+        self._starting: _Lane | None = None
 
     def ready_count(self) -> int:
         """Return the number of lanes that take reads."""
@@ -220,7 +220,7 @@ class Lanes:
             return False
         return any(store.holds(path) for store in self._stores) or os.path.isdir(path)
 
-    def _find_excluded(self) -> List[str]:
+    def _find_excluded(self) -> list[str]:
         return sorted(set(islice((path for store in self._stores for path in store.find_excluded()), _WRITABLE_MAX)))
 
     def _unmount(self) -> bool:
@@ -238,7 +238,7 @@ class Lanes:
 
     # ── reads ──
 
-    def read(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> Optional[HttpReply]:
+    def read(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> HttpReply | None:
         """Execute a request in an idle lane. Return None if it tries to write or does not complete."""
         with self._changed:
             while True:
@@ -285,14 +285,14 @@ class Lanes:
         if number == len(self._lanes):
             service = Service(self._description, number, self._service)
             service.shim.set_access(NO_DATABASE)
-            self._lanes.append(_Lane(service, ThreadPoolExecutor(1, "lane-%d" % number)))
+            self._lanes.append(_Lane(service, ThreadPoolExecutor(1, f"lane-{number}")))
         lane = self._starting = self._lanes[number]
         assert lane.thread is not None
         lane.thread.submit(self._start, lane)
 
     def _start(self, lane: _Lane) -> None:
         """Start and warm an additional lane, in its own thread. If that fails, no further lane is tried."""
-        failure: Optional[Exception] = None
+        failure: Exception | None = None
         try:
             _require_memory()
             lane.service.copy_server(self._service)
@@ -327,7 +327,7 @@ class Lanes:
         for address in filter(None, [self._description.http_address, *(spec.ready_address for spec in application)]):
             is_moved = container is not None and address == self._description.http_address
             if not is_moved and not any(map(Path(address.removeprefix("unix:")).is_relative_to, directories)):
-                raise StartFailed("all lanes would share the address %s" % address)
+                raise StartFailed(f"all lanes would share the address {address}")
         mounts.enter_private_namespace()
         if container:
             container.view.separate_lane(map(os.path.dirname, container.spec.leftovers))
@@ -366,4 +366,4 @@ def _inode(path: str) -> int:
 def _require_memory() -> None:
     found = re.search(r"MemAvailable: +(\d+)", Path("/proc/meminfo").read_text(encoding="ascii"))
     if found and int(found[1]) // 1024 < MEMORY_MIB_MIN:
-        raise StartFailed("less than %d MiB of memory are available; raise memory_mib" % MEMORY_MIB_MIN)
+        raise StartFailed(f"less than {MEMORY_MIB_MIN} MiB of memory are available; raise memory_mib")

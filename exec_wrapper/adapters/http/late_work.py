@@ -8,7 +8,7 @@ has started. The *barrier* is a probe that the service's worker answers only onc
 """
 
 import time
-from typing import Callable, Dict, Iterable, List, Optional
+from collections.abc import Callable, Iterable
 
 from exec_wrapper.adapters.errors import WorkNotFinished
 from exec_wrapper.adapters.http import process_table as table
@@ -35,7 +35,7 @@ class LateWork:
         self,
         shim: Shim,
         tag: int,
-        database_ids: Callable[[], List[int]],
+        database_ids: Callable[[], list[int]],
         serve: Callable[[], object],
         has_one_worker: bool = True,
     ) -> None:
@@ -49,10 +49,10 @@ class LateWork:
         self._tag = tag
         self._database_ids = database_ids
         self._first_id = table.last_id()
-        self._databases: List[int] = []
+        self._databases: list[int] = []
         self._databases_at_id = -1
 
-    def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> List[str]:
+    def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> list[str]:
         """Return when the work has ended. Daemons that have done nothing but wait are killed; return their names.
 
         Raises:
@@ -60,8 +60,8 @@ class LateWork:
         """
         started_s = changed_s = message_s = time.monotonic()
         messages = None
-        earlier: Dict[int, table.ThreadInfo] = {}
-        earlier_child_threads: Dict[int, table.ThreadInfo] = {}
+        earlier: dict[int, table.ThreadInfo] = {}
+        earlier_child_threads: dict[int, table.ThreadInfo] = {}
         while True:
             children = self.children()
             if not children and self._is_synchronous():
@@ -84,16 +84,16 @@ class LateWork:
             # One pass can miss a thread that wakes another one, so two passes must agree.
             if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
                 if sleeps or not children.keys().isdisjoint(self._shim.writers()):
-                    raise WorkNotFinished("work in %s waits and would not end in time" % ", ".join(names))
+                    raise WorkNotFinished("work in {} waits and would not end in time".format(", ".join(names)))
                 return self._kill_daemons(children)
             if now_s > deadline_s:
-                raise WorkNotFinished("work in %s has not ended in time" % ", ".join(names))
+                raise WorkNotFinished("work in {} has not ended in time".format(", ".join(names)))
             if is_busy or threads == earlier:
                 on_wait()
                 time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))
             earlier, earlier_child_threads = threads, child_threads
 
-    def _database_threads(self, is_answering: bool) -> Dict[int, table.ThreadInfo]:
+    def _database_threads(self, is_answering: bool) -> dict[int, table.ThreadInfo]:
         """Return the database threads that the request has asked; while `is_answering`, all but other lanes'."""
         if self._databases_at_id != (last_id := table.last_id()):  # PostgreSQL starts a process for each connection.
             self._databases_at_id, self._databases = last_id, self._database_ids()
@@ -110,7 +110,7 @@ class LateWork:
         has_answered = self._has_one_worker or len(members) == 1
         return has_answered and not self._shim.may_have_loop and not any(map(table.has_threads, members))
 
-    def _kill_daemons(self, children: Dict[int, table.ProcessInfo]) -> List[str]:
+    def _kill_daemons(self, children: dict[int, table.ProcessInfo]) -> list[str]:
         """Kill the children that have detached themselves. Those below a member stay, since it may use them again."""
         owners = self._shim.members()
         for owner in owners if children else ():
@@ -118,13 +118,13 @@ class LateWork:
         daemons = {pid: info.name for pid, info in children.items() if pid not in owners}
         table.kill_all(list(daemons))
         if len(daemons) < len(children) and len(table.tagged(self._tag)) > PROCESSES_MAX:
-            raise WorkNotFinished("the service has more than %d processes" % PROCESSES_MAX)
+            raise WorkNotFinished(f"the service has more than {PROCESSES_MAX} processes")
         return sorted(set(daemons.values()))
 
-    def children(self) -> Dict[int, table.ProcessInfo]:
+    def children(self) -> dict[int, table.ProcessInfo]:
         """Return the live processes that the request has started."""
         last_id = self._first_id
-        found: Dict[int, table.ProcessInfo] = {}
+        found: dict[int, table.ProcessInfo] = {}
         # A process may start another one and exit during a scan.
         for _ in range(_RESCANS_MAX):
             known_id, last_id = last_id, table.last_id()
@@ -144,11 +144,11 @@ class LateWork:
 
 
 def await_idle_start(
-    process_ids: Callable[[], List[int]], poll_s: float = _POLL_S_MAX, timeout_s: Optional[float] = None
+    process_ids: Callable[[], list[int]], poll_s: float = _POLL_S_MAX, timeout_s: float | None = None
 ) -> None:
     """Wait until none of the processes runs. Many servers listen first, and then load their data and routes."""
     deadline_s = time.monotonic() + (START_WORK_S if timeout_s is None else timeout_s)
-    earlier: Dict[int, table.ThreadInfo] = {}
+    earlier: dict[int, table.ThreadInfo] = {}
     while time.monotonic() < deadline_s:
         threads = _threads(process_ids())
         # A thread in the state "t" waits for its supervisor.
@@ -159,5 +159,5 @@ def await_idle_start(
         earlier = threads
 
 
-def _threads(process_ids: Iterable[int]) -> Dict[int, table.ThreadInfo]:
+def _threads(process_ids: Iterable[int]) -> dict[int, table.ThreadInfo]:
     return {thread: info for process_id in process_ids for thread, info in table.threads(process_id).items()}

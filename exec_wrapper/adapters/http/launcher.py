@@ -5,10 +5,11 @@ import os
 import pwd
 import signal
 import subprocess
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterator, Optional, Sequence, Union
+from typing import Any
 
 from exec_wrapper.adapters.container.privileges import become, stay_out_of_reach
 from exec_wrapper.adapters.container.runtime import RunningContainer
@@ -21,7 +22,7 @@ from exec_wrapper.adapters.shim import FIXED_ADDRESSES_VARIABLE, Shim, is_unsupp
 from exec_wrapper.adapters.supervisor import Supervisor
 from exec_wrapper.protocol.description import Command, Description, Directory, Process, Step
 
-Spec = Union[Process, Command, Step]
+Spec = Process | Command | Step
 _PR_SET_PDEATHSIG = 1
 _ADDR_NO_RANDOMIZE = 0x40000
 _READ_PERSONALITY = 0xFFFFFFFF
@@ -33,12 +34,12 @@ _CONTAINER_ENVIRONMENT = {"PATH": _PATH, "HOSTNAME": "localhost"}
 class Launcher:
     """Starts the programs of one lane."""
 
-    def __init__(self, description: Description, shim: Shim, container: Optional[RunningContainer]) -> None:
+    def __init__(self, description: Description, shim: Shim, container: RunningContainer | None) -> None:
         self._description = description
         self._shim = shim
         self.container = container
 
-    def environment(self, spec: Spec, preload: bool = False) -> Dict[str, str]:
+    def environment(self, spec: Spec, preload: bool = False) -> dict[str, str]:
         """Return the variables of a program, except those that follow from its user."""
         description, container = self._description, self._container_of(spec)
         is_database = isinstance(spec, Process) and spec.is_database
@@ -89,7 +90,7 @@ class Launcher:
         preload: bool = False,
         tag: int = 0,
         orphan_signal: int = signal.SIGKILL,
-        supervisor: Optional[Supervisor] = None,
+        supervisor: Supervisor | None = None,
         **options: Any,
     ) -> "subprocess.Popen[bytes]":
         """Start `command` with the root, user, directory and environment of `spec`.
@@ -119,12 +120,12 @@ class Launcher:
             return _start(command, enter, tag, orphan_signal, env={"HOME": account.home, **environment}, **options)
         except OSError as error:
             raise StartFailed(
-                "cannot start %s as %s: %s; the container image must have this program and its interpreter"
-                % (command[0], spec.user, error.strerror)
+                f"cannot start {command[0]} as {spec.user}: {error.strerror}; "
+                "the container image must have this program and its interpreter"
             ) from error
 
     def repeat(
-        self, spec: Process, launch: Launch, tag: int, supervisor: Optional[Supervisor] = None
+        self, spec: Process, launch: Launch, tag: int, supervisor: Supervisor | None = None
     ) -> "subprocess.Popen[bytes]":
         """Start a copy of a program that the container has started, with the page of this lane."""
         assert self.container is not None
@@ -136,17 +137,17 @@ class Launcher:
             launch.command, enter, tag, signal.SIGKILL, supervisor, root, stdout=output, stderr=output, **options
         )
 
-    def _secrets(self, files: Dict[str, str]) -> Dict[str, str]:
+    def _secrets(self, files: dict[str, str]) -> dict[str, str]:
         return {name: _read_secret(Path(self._description.secrets_directory, file)) for name, file in files.items()}
 
-    def _confinement_of(self, spec: Spec) -> Optional[Callable[[Account], None]]:
+    def _confinement_of(self, spec: Spec) -> Callable[[Account], None] | None:
         if self.container is None:
             return None
         if isinstance(spec, Process) and spec.is_database and self.container.databases:
             return self.container.databases.enter
         return stay_out_of_reach
 
-    def _container_of(self, spec: Spec) -> Optional[RunningContainer]:
+    def _container_of(self, spec: Spec) -> RunningContainer | None:
         assert not spec.root or self.container, "a description with a root has a container"
         return self.container if spec.root else None
 
@@ -154,11 +155,11 @@ class Launcher:
 def spawn(
     command: Sequence[str],
     user: str,
-    environment: Dict[str, str],
+    environment: dict[str, str],
     working_directory: str,
     orphan_signal: int = signal.SIGKILL,
     tag: int = 0,
-    confine: Optional[Callable[[Account], None]] = None,
+    confine: Callable[[Account], None] | None = None,
     **options: Any,
 ) -> "subprocess.Popen[bytes]":
     """Start a program of the guest; see `Launcher.spawn`."""
@@ -170,16 +171,16 @@ def spawn(
     try:
         return _start(command, enter, tag, orphan_signal, env=environment, cwd=working_directory, **options)
     except OSError as error:
-        raise StartFailed("cannot start %s as %s: %s" % (command[0], user, error)) from error
+        raise StartFailed(f"cannot start {command[0]} as {user}: {error}") from error
 
 
 def _start(
     command: Sequence[str],
-    enter: Optional[Callable[[], None]],
+    enter: Callable[[], None] | None,
     tag: int,
     orphan_signal: int,
-    supervisor: Optional[Supervisor] = None,
-    root: Optional[Tree] = None,
+    supervisor: Supervisor | None = None,
+    root: Tree | None = None,
     **options: Any,
 ) -> "subprocess.Popen[bytes]":
     prctl = ctypes.CDLL(None).prctl
@@ -202,7 +203,7 @@ def _start(
             return subprocess.Popen(command, umask=0o022, preexec_fn=prepare, **options)
     except subprocess.SubprocessError as error:
         raise StartFailed(
-            "cannot confine %s; a container needs Linux 5.12, and root with all capabilities" % command[0]
+            f"cannot confine {command[0]}; a container needs Linux 5.12, and root with all capabilities"
         ) from error
 
 
@@ -213,8 +214,9 @@ def _fixed_addresses(program: str) -> Iterator[None]:
     former = personality(_READ_PERSONALITY)
     if former < 0 or personality(former | _ADDR_NO_RANDOMIZE) < 0:
         raise StartFailed(
-            "cannot start %s with fixed_addresses: %s; allow the system call personality, which LockPersonality= and "
-            "seccomp profiles forbid" % (program, os.strerror(ctypes.get_errno()))
+            f"cannot start {program} with fixed_addresses: {os.strerror(ctypes.get_errno())}; "
+            "allow the system call personality, which LockPersonality= and "
+            "seccomp profiles forbid"
         )
     try:
         yield
@@ -226,7 +228,7 @@ def _account(user: str) -> Account:
     try:
         found = pwd.getpwnam(user)
     except KeyError:
-        raise StartFailed("there is no user %r in the image" % user) from None
+        raise StartFailed(f"there is no user {user!r} in the image") from None
     return Account(found.pw_uid, found.pw_gid, os.getgrouplist(user, found.pw_gid), found.pw_dir)
 
 
@@ -234,4 +236,4 @@ def _read_secret(path: Path) -> str:
     try:
         return os.fsdecode(path.read_bytes())
     except OSError as error:
-        raise StartFailed("cannot read the secret %s: %s; rebuild the image" % (path, error.strerror)) from error
+        raise StartFailed(f"cannot read the secret {path}: {error.strerror}; rebuild the image") from error

@@ -5,7 +5,7 @@ Source: mount(2), mount_setattr(2), mount_namespaces(7).
 
 import ctypes
 import os
-from typing import Sequence
+from collections.abc import Sequence
 
 NO_LINKS = 0x100
 """A flag for `bind`: no path may lead through a symbolic link on this mount."""

@@ -12,8 +12,9 @@ import resource
 import secrets
 import signal
 import time
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Dict, Iterable, List, NamedTuple, Optional
+from typing import NamedTuple
 
 SIGNAL_TIMEOUT_S = 30.0
 _RLIMIT_LOCKS = 10
@@ -54,16 +55,16 @@ def set_tag(tag: int) -> None:
 
 
 def has_tag(process_id: int, tag: int) -> bool:
-    found = _TAG.search(_read("/proc/%d/limits" % process_id))
+    found = _TAG.search(_read(f"/proc/{process_id}/limits"))
     return found is not None and int(found[1]) == tag
 
 
-def tagged(tag: int) -> List[int]:
+def tagged(tag: int) -> list[int]:
     """Return the ids of all live processes with the tag."""
     return [pid for pid in process_ids() if has_tag(pid, tag) and inspect(pid) is not None]
 
 
-def process_ids() -> List[int]:
+def process_ids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
@@ -81,9 +82,9 @@ def ids_between(earlier: int, later: int) -> Iterable[int]:
     return [pid for pid in process_ids() if earlier < pid <= later]
 
 
-def inspect(process_id: int) -> Optional[ProcessInfo]:
+def inspect(process_id: int) -> ProcessInfo | None:
     """Return None if the process has exited, or if the id is that of a thread."""
-    head, _, rest = _read("/proc/%d/stat" % process_id).rpartition(b") ")
+    head, _, rest = _read(f"/proc/{process_id}/stat").rpartition(b") ")
     fields = rest.split(None, 36)
     # A zombie is alive while it has further threads (`fields[17]`). A thread has the exit signal -1 (`fields[35]`).
     if not fields or (fields[0] in (b"Z", b"X") and int(fields[17]) <= 1) or fields[35] == b"-1":
@@ -91,7 +92,7 @@ def inspect(process_id: int) -> Optional[ProcessInfo]:
     return ProcessInfo(head.partition(b" (")[2].decode(errors="replace"), int(fields[1]))
 
 
-def inspect_all(targets: Iterable[int]) -> Dict[int, ProcessInfo]:
+def inspect_all(targets: Iterable[int]) -> dict[int, ProcessInfo]:
     """Return those of the processes that are alive, by their ids."""
     return {pid: info for pid in targets if (info := inspect(pid)) is not None}
 
@@ -99,25 +100,25 @@ def inspect_all(targets: Iterable[int]) -> Dict[int, ProcessInfo]:
 def has_threads(process_id: int) -> bool:
     """Return whether a process has more than one thread."""
     try:
-        return os.stat("/proc/%d/task" % process_id).st_nlink > 3  # Two links, and one for each thread.
+        return os.stat(f"/proc/{process_id}/task").st_nlink > 3  # Two links, and one for each thread.
     except (FileNotFoundError, ProcessLookupError):
         return False
 
 
-def threads(process_id: int) -> Dict[int, ThreadInfo]:
+def threads(process_id: int) -> dict[int, ThreadInfo]:
     """Return the threads of a process by their ids."""
     found = {}
     with suppress(FileNotFoundError, ProcessLookupError):
-        for name in os.listdir("/proc/%d/task" % process_id):
-            status = _THREAD.search(_read("/proc/%d/task/%s/status" % (process_id, name)))
+        for name in os.listdir(f"/proc/{process_id}/task"):
+            status = _THREAD.search(_read(f"/proc/{process_id}/task/{name}/status"))
             if status is not None and status[1] not in (b"Z", b"X"):
                 found[int(name)] = ThreadInfo(status[1], int(status[2]))
     return found
 
 
-def descendants(ancestor: int) -> List[int]:
+def descendants(ancestor: int) -> list[int]:
     """Return the ids of the processes below one."""
-    children: Dict[int, List[int]] = {}
+    children: dict[int, list[int]] = {}
     for process_id, info in inspect_all(process_ids()).items():
         children.setdefault(info.parent, []).append(process_id)
     found = [ancestor]
@@ -126,12 +127,12 @@ def descendants(ancestor: int) -> List[int]:
     return found[1:]
 
 
-def open_paths(process_id: int) -> Dict[str, str]:
+def open_paths(process_id: int) -> dict[str, str]:
     """Return the working directory and the open files of a process, by their links in /proc."""
     paths = {}
     with suppress(FileNotFoundError, ProcessLookupError):
-        for name in ["cwd", *("fd/" + number for number in os.listdir("/proc/%d/fd" % process_id))]:
-            link = "/proc/%d/%s" % (process_id, name)
+        for name in ["cwd", *("fd/" + number for number in os.listdir(f"/proc/{process_id}/fd"))]:
+            link = f"/proc/{process_id}/{name}"
             with suppress(FileNotFoundError, ProcessLookupError):
                 paths[link] = os.readlink(link)
     return paths
@@ -141,7 +142,7 @@ def has_root(process_id: int, root: str) -> bool:
     """Return whether a process runs in that directory's chroot. Its first thread may have exited."""
     for thread in threads(process_id):
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            return os.path.samefile("/proc/%d/task/%d/root" % (process_id, thread), root)
+            return os.path.samefile(f"/proc/{process_id}/task/{thread}/root", root)
     return False
 
 
@@ -152,7 +153,7 @@ def send_signal(targets: Iterable[int], number: int) -> None:
             os.kill(process_id, number)
 
 
-def kill_all(targets: List[int]) -> None:
+def kill_all(targets: list[int]) -> None:
     """Kill processes, and wait until they are gone."""
     send_signal(targets, signal.SIGKILL)
     deadline_s = time.monotonic() + SIGNAL_TIMEOUT_S
@@ -160,10 +161,10 @@ def kill_all(targets: List[int]) -> None:
         time.sleep(0.001)
 
 
-def pause_tagged(tag: int) -> List[int]:
+def pause_tagged(tag: int) -> list[int]:
     """Pause all processes with the tag, and return their ids once none of them runs or can start another."""
     deadline_s = time.monotonic() + SIGNAL_TIMEOUT_S
-    paused: List[int] = []
+    paused: list[int] = []
     while time.monotonic() < deadline_s:
         # The parent of a paused vfork() child stays in state D.
         is_running = any(thread.state == b"R" for pid in paused for thread in threads(pid).values())

@@ -9,10 +9,10 @@ import os
 import signal
 import subprocess
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Dict, List, Optional, Sequence
 
 from exec_wrapper.adapters.container.server import Launch, listeners
 from exec_wrapper.adapters.errors import StartFailed
@@ -33,17 +33,17 @@ _logger = logging.getLogger(NOTES_LOGGER)
 class ServiceProcess:
     """One long-running process with its descendants."""
 
-    def __init__(self, spec: Process, launcher: Launcher, tag: int = 0, settling: Optional[Settling] = None) -> None:
+    def __init__(self, spec: Process, launcher: Launcher, tag: int = 0, settling: Settling | None = None) -> None:
         """With `settling`, it runs on that clock. The caller must let time pass while it starts and stops."""
         self.spec = spec
         self._settling = settling
-        self.launch: Optional[Launch] = None
+        self.launch: Launch | None = None
         """If set, this is started instead of the command."""
         self.is_stale = False
         """Whether it has started before a change of the stores that it has not made."""
         self._launcher = launcher
         self._tag = tag
-        self._child: Optional["subprocess.Popen[bytes]"] = None
+        self._child: subprocess.Popen[bytes] | None = None
 
     def is_running(self) -> bool:
         """Return whether the process has been started and has not exited."""
@@ -61,7 +61,7 @@ class ServiceProcess:
             launcher.make_directory(spec, directory)
         variables = {KEEPS_DATA_VARIABLE: "1" if keeps_data else ""}
         if spec.prepare_command and self._run(spec.prepare_command, **variables) != 0:
-            raise StartFailed("the command that prepares process %r failed; see its output above" % spec.name)
+            raise StartFailed(f"the command that prepares process {spec.name!r} failed; see its output above")
         container = launcher.container
         if container and container.is_main(spec):
             container.remove_leftovers()
@@ -78,12 +78,14 @@ class ServiceProcess:
         report_s = time.monotonic() + _REPORT_S
         while not self._is_ready():
             if not self.is_running():
-                status = (spec.name, self._child.returncode)
-                raise StartFailed("process %r exited with status %d before it was ready; see its output above" % status)
+                status = self._child.returncode
+                raise StartFailed(
+                    f"process {spec.name!r} exited with status {status} before it was ready; see its output above"
+                )
             if time.monotonic() > deadline_s:
                 hint = self._other_ports()
                 self.kill()
-                raise StartFailed("process %r was not ready after %d ms%s" % (spec.name, spec.ready_timeout_ms, hint))
+                raise StartFailed(f"process {spec.name!r} was not ready after {spec.ready_timeout_ms} ms{hint}")
             if time.monotonic() > report_s:
                 report_s += _REPORT_S
                 if hint := self._other_ports():
@@ -93,7 +95,7 @@ class ServiceProcess:
     def _other_ports(self) -> str:
         ports = ", ".join(map(str, sorted(listeners(self.process_ids())))) if self.spec.root else ""
         expected = self.spec.ready_address.partition(":")[2]
-        return ports and "; it listens on port %s, and not on %s, so check port under [container]" % (ports, expected)
+        return ports and f"; it listens on port {ports}, and not on {expected}, so check port under [container]"
 
     def stop(self) -> None:
         """Send the stop signal, and kill the process and its descendants if it still runs after `STOP_TIMEOUT_S`."""
@@ -116,10 +118,10 @@ class ServiceProcess:
     def program(self, is_running: bool) -> str:
         """Return the path of the program that the process runs, or that its command names."""
         if is_running and self._child is not None:
-            return os.path.realpath("/proc/%d/exe" % self._child.pid)
+            return os.path.realpath(f"/proc/{self._child.pid}/exe")
         return self._launcher.program(self.spec)
 
-    def process_ids(self) -> List[int]:
+    def process_ids(self) -> list[int]:
         """Return the ids of the process and its descendants."""
         return [] if self._child is None else [self._child.pid, *descendants(self._child.pid)]
 
@@ -128,7 +130,7 @@ class ServiceProcess:
         """That of the last start, or 0."""
         return self._child.pid if self._child else 0
 
-    def open_paths(self) -> Dict[str, str]:
+    def open_paths(self) -> dict[str, str]:
         """Return the working directories and open files of the process and its descendants, by their links in /proc."""
         return {link: path for pid in self.process_ids() for link, path in open_paths(pid).items()}
 

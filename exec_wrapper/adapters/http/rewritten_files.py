@@ -6,9 +6,10 @@ overwrite a record, on all replicas alike. SQLite notices the undo by itself, an
 
 import os
 import re
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Collection, Dict, Iterator, Mapping, NamedTuple, Optional, Set, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.adapters.errors import WriteRefused
 from exec_wrapper.stores.files.edits import ABSENT, FILE, Edit, decode_update
@@ -16,7 +17,7 @@ from exec_wrapper.stores.files.mappings import is_mapping
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
 from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
 
-Version = Optional[Tuple[int, int, int]]
+Version = tuple[int, int, int] | None
 _LOG_FLAGS = os.O_WRONLY | os.O_APPEND
 _LOG_NAME = re.compile(r"(\.log|/logs?/[^/]+)\Z")
 
@@ -33,9 +34,9 @@ class RewrittenFiles:
     """Remembers these files for as long as a process that has started with them lives."""
 
     def __init__(self) -> None:
-        self._files: Dict[str, Tuple[bool, Version]] = {}
+        self._files: dict[str, tuple[bool, Version]] = {}
         """By path: `Written.is_held`, and the file's version when the request began."""
-        self._mapped: Set[str] = set()
+        self._mapped: set[str] = set()
         self._process_ids: Collection[int] = ()
 
     def note_start(
@@ -77,8 +78,8 @@ class RewrittenFiles:
         yield from found
         for path in (written.path for written in found if written.path in self._mapped):
             raise WriteRefused(
-                "it has written to %s, which the service mapped and changed while it started; "
-                "if that is a lock file, list it in state_exclude" % path
+                f"it has written to {path}, which the service mapped and changed while it started; "
+                "if that is a lock file, list it in state_exclude"
             )
 
 

@@ -17,8 +17,9 @@ import re
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Callable, Deque, Dict, Iterator, List, Optional, Tuple, Union, cast
+from typing import cast
 
 from exec_wrapper.adapters.daemons.rules import Step
 from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
@@ -85,7 +86,7 @@ class RecentFailures:
     def __init__(self, report: Callable[[str], None]) -> None:
         """`report` gets the cause of each failure while the share is high, and an empty text when it no longer is."""
         self._report = report
-        self._has_failed: Deque[bool] = deque(maxlen=WINDOW)
+        self._has_failed: deque[bool] = deque(maxlen=WINDOW)
         self._is_high = False
         self._lock = threading.Lock()
 
@@ -108,7 +109,7 @@ class Runner:
         description, notify = upkeep.description, upkeep.notices.append
         self._upkeep, self._description, self._state, self._service = upkeep, description, upkeep.state, upkeep.service
         self.result_bytes_max = 2**31
-        self.last_write: Optional[RequestContext] = None
+        self.last_write: RequestContext | None = None
         self.failures = RecentFailures(lambda text: notify(Notice(REQUESTS_FAILING, text)))
         self._workers = Workers(description.workers, self._call_redis, self._service.run_command, notify)
         self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, notify)
@@ -116,7 +117,7 @@ class Runner:
         self._daemons = upkeep.memory = Daemons(upkeep, self._keeper)
         self._repeats_notices = True
 
-    def take_notices(self) -> List[Notice]:
+    def take_notices(self) -> list[Notice]:
         """Return what the operator should learn about the service, once."""
         own = [self._upkeep.notices.popleft() for _ in range(len(self._upkeep.notices))]
         repeats, self._repeats_notices = self._repeats_notices, False
@@ -191,7 +192,7 @@ class Runner:
         elif self._upkeep.strays.is_check_due():
             self._upkeep.undo_strays()
 
-    def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
+    def _plan(self, wanted: Request) -> Work | http.HttpReply:
         """Return either the work to run or, if the service is not needed, the reply."""
         if wanted.job is not None:
             return partial(self._workers.work, *wanted.job)
@@ -202,7 +203,7 @@ class Runner:
             return http.MALFORMED
         return http.find_refusal(self._description.refusals, request) or self._sending(request)
 
-    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.HttpReply]:
+    def _plan_operator_request(self, request: OperatorRequest | None) -> Work | http.HttpReply:
         if request is None:
             return http.MALFORMED
         kind, name, arguments, text = request
@@ -214,14 +215,14 @@ class Runner:
         if kind == JOB:
             job = next((job for job in self._description.periodic if job.name == name), None)
             if job is None:
-                return http.error_reply(404, "unknown-job", "The service has no periodic job %r." % name)
+                return http.error_reply(404, "unknown-job", f"The service has no periodic job {name!r}.")
             if job.request is not None:
                 return self._sending(own_request(job.request, self._description))
             name, *arguments = job.command
         commands = {command.name: command for command in self._description.commands}
         if name not in commands:
             known = ", ".join(sorted(commands)) or "none"
-            message = "The service has no command %r; it has: %s." % (name, known)
+            message = f"The service has no command {name!r}; it has: {known}."
             return http.error_reply(404, "unknown-command", message)
         command = commands[name]
         return lambda context: self._service.run_command(command, arguments, text, context, self.result_bytes_max)
@@ -234,7 +235,7 @@ class Runner:
         self._upkeep.has_served = True
         return lambda context: self._service.request(request, context, self.result_bytes_max)
 
-    def _perform(self, execution: Execution, payload: bytes) -> Tuple[http.HttpReply, bytes]:
+    def _perform(self, execution: Execution, payload: bytes) -> tuple[http.HttpReply, bytes]:
         """Return the reply and the update of a request. Undo and repeat it if a timer has written during it."""
         work, context = self._plan(execution.request), execution.ordered
         if payload == _RESTART:
@@ -268,7 +269,7 @@ class Runner:
             self._upkeep.strays.report(changed_places([place for place in places if place not in own] or places))
         return reply, update
 
-    def _perform_run(self, execution: Execution) -> Optional[Tuple[http.HttpReply, bytes]]:
+    def _perform_run(self, execution: Execution) -> tuple[http.HttpReply, bytes] | None:
         """Take a daemon's step. Return None if this replica has lost the daemon."""
         context = execution.ordered
         with self._upkeep.strays.held():
@@ -280,12 +281,12 @@ class Runner:
                 return None
             return self._attempt(execution, lambda: self._daemons.run(execution, step), [OUTSIDE_STORE])
 
-    def _places(self, update: bytes) -> List[str]:
+    def _places(self, update: bytes) -> list[str]:
         return [label for label, _ in self._state.describe_update(update)] if update else []
 
     def _attempt(
-        self, execution: Execution, run: Callable[[], Verdict], unread: Optional[List[str]] = None
-    ) -> Tuple[http.HttpReply, bytes]:
+        self, execution: Execution, run: Callable[[], Verdict], unread: list[str] | None = None
+    ) -> tuple[http.HttpReply, bytes]:
         """Call `run` and capture the update, or undo a failure. If given, only the `unread` stores are examined."""
         context = execution.ordered
         self._upkeep.begin_request(execution.request.context)
@@ -331,7 +332,7 @@ class Runner:
             return
         if failure := _FAILURE.match(b"".join(continued.body or ())[: http.HEAD_BYTES_MAX]):
             cause = (failure[1] or failure[2]).decode()
-            text = "the periodic job %s has failed after an outside call: %s" % (job.name, cause)
+            text = f"the periodic job {job.name} has failed after an outside call: {cause}"
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
 
     def _interrupt(self, needs_changes: bool) -> bytes:
@@ -348,7 +349,7 @@ class Runner:
         self._upkeep.discard()
         return changes
 
-    def _carry_out(self, verdict: Verdict, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
+    def _carry_out(self, verdict: Verdict, context: RequestContext) -> tuple[http.HttpReply, bytes]:
         """Apply a verdict; return its reply and update. The service must have left no change in the stores."""
         if not verdict.writes:  # An idle poll touches nothing.
             return verdict.reply, b""
@@ -362,7 +363,7 @@ class Runner:
 
     def _carry_out_with_dead_jobs(
         self, verdict: Verdict, payload: bytes, context: RequestContext
-    ) -> Tuple[http.HttpReply, bytes]:
+    ) -> tuple[http.HttpReply, bytes]:
         """Like `_carry_out`, for an operator's request about the outbox, which also covers the dead list."""
         _, action, ids, _ = cast(OperatorRequest, decode_operator_request(payload))
         dead_lists = [self._workers.dead_list(context.timestamp_us, database) for database in range(DATABASES)]
@@ -372,7 +373,7 @@ class Runner:
                 reply = operate_dead_jobs(dead_lists, action, ids, verdict.reply, not self._ledger.is_held)
             except CommandFailed as error:
                 self._upkeep.discard()
-                return http.error_reply(500, "job-failed", "Redis has refused a command: %s" % error), b""
+                return http.error_reply(500, "job-failed", f"Redis has refused a command: {error}"), b""
             if reply.status == 200:
                 self._keeper.write(verdict)
             update = self._state.capture(context.sequence, [REDIS, OUTSIDE_STORE])
@@ -381,7 +382,7 @@ class Runner:
             return http.UPDATE_TOO_LARGE, b""
         return reply, update
 
-    def _waiting_jobs(self, timestamp_us: int) -> Dict[str, str]:
+    def _waiting_jobs(self, timestamp_us: int) -> dict[str, str]:
         if self._description.workers and not self._service.are_databases_running():
             self._upkeep.prepare_stores()
         return {**self._workers.waiting(timestamp_us), **self._daemons.waiting(timestamp_us)}
@@ -391,7 +392,7 @@ class Runner:
 
     # ── groups ──
 
-    def _execute_group(self, members: List[bytes], context: RequestContext) -> Outcome:
+    def _execute_group(self, members: list[bytes], context: RequestContext) -> Outcome:
         """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
         outcome = None
         if self._description.http_address and self._ledger.allows_groups:
@@ -415,7 +416,7 @@ class Runner:
             self._state.skip(context.sequence)
         return outcome or Outcome(groups.encode_replies([]), b"")
 
-    def _attempt_group(self, members: List[bytes], context: RequestContext) -> Optional[Outcome]:
+    def _attempt_group(self, members: list[bytes], context: RequestContext) -> Outcome | None:
         """Run the members and capture their update. If that fails or is too large, undo it and return None."""
         try:
             reply = groups.encode_replies(self._run_members(members, context))
@@ -433,8 +434,8 @@ class Runner:
         self._upkeep.rewind(context.sequence)
         return None
 
-    def _run_members(self, members: List[bytes], context: RequestContext) -> List[bytes]:
-        replies: List[bytes] = []
+    def _run_members(self, members: list[bytes], context: RequestContext) -> list[bytes]:
+        replies: list[bytes] = []
         deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
         for member, own in zip(members, member_contexts(context, len(members))):  # noqa: B905 - for Python 3.9
             if self._upkeep.exits.has_used_workers or sum(map(len, replies)) >= _GROUP_REPLY_BYTES:

@@ -11,9 +11,10 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, Callable, Collection, ContextManager, Dict, Iterator, List, Optional, Protocol, Sequence, Set
+from typing import Any, Optional, Protocol
 
 from exec_wrapper.adapters.container.preparation import check_processes
 from exec_wrapper.adapters.container.runtime import RunningContainer, lane_description
@@ -100,7 +101,7 @@ class Service:
         self._lane = lane
         # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
         if any(spec.preload for spec in description.processes) and not os.path.exists(description.shim_path):
-            raise StartFailed("the shim %s is missing; rebuild the image" % description.shim_path)
+            raise StartFailed(f"the shim {description.shim_path} is missing; rebuild the image")
         self._stores = selections(description)
         root = description.container.root if description.container else ""
         patterns = [pattern.removeprefix(root) for pattern in shim_patterns(self._stores)]
@@ -118,15 +119,15 @@ class Service:
         """`kill_callers` was called, and `start_application` not yet."""
         self._has_late_refusal, self._quiet_left_s = False, 0.0
         self.tag = process_table.new_tag()
-        self._paused: List[int] = []
-        self.container: Optional[RunningContainer] = None
+        self._paused: list[int] = []
+        self.container: RunningContainer | None = None
         if description.container:
             self.container = first.container if first else RunningContainer(description)
         self.launcher = Launcher(description, self.shim, self.container)
         is_settled = description.settle_ms is not None and (serves or first is not None)
         self.settling = Settling(description, self.shim, self.awaited_processes) if is_settled else None
         databases = [ServiceProcess(spec, self.launcher) for spec in description.processes if spec.is_database]
-        self._databases: List[ServiceProcess] = databases if first is None else first._databases
+        self._databases: list[ServiceProcess] = databases if first is None else first._databases
         application = [spec for spec in description.processes if not spec.is_database]
         self._application = [ServiceProcess(spec, self.launcher, self.tag, self.settling) for spec in application]
         barrier = description.barrier
@@ -164,7 +165,7 @@ class Service:
         finally:
             self.report_start(False)
 
-    def paced(self, is_needed: bool = True) -> ContextManager[None]:
+    def paced(self, is_needed: bool = True) -> AbstractContextManager[None]:
         """Let the application's time pass during the block."""
         return self.settling.paced() if self.settling and is_needed else nullcontext()
 
@@ -198,10 +199,10 @@ class Service:
             except RequestFailed as error:
                 is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
                 for process in (process for process in self._application if not process.is_running()):
-                    text = "process %r exited before it could answer; see its output above" % process.spec.name
+                    text = f"process {process.spec.name!r} exited before it could answer; see its output above"
                     raise StartFailed(text) from error
                 if is_late or isinstance(error, BarrierRejected):
-                    raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
+                    raise StartFailed(f"the service has started, but its barrier probe fails: {error}") from error
             time.sleep(_POLL_S)
 
     def await_quiet(self) -> None:
@@ -210,7 +211,7 @@ class Service:
         await_idle_start(self._starting_ids, _QUIET_POLL_S, max(self._quiet_left_s, _QUIET_S_MIN))
         self._quiet_left_s -= time.monotonic() - began_s
 
-    def _starting_ids(self) -> List[int]:
+    def _starting_ids(self) -> list[int]:
         """Return the processes that must become idle. An additional lane ignores the databases, which others use."""
         return process_table.tagged(self.tag) + ([] if self._lane else self._database_ids())
 
@@ -249,7 +250,7 @@ class Service:
         All are paused first, because a process that sees another one die would act on that.
         """
         self.pause_application()
-        kept: List[int] = []
+        kept: list[int] = []
         for process in filter(ServiceProcess.is_running, self._application):
             if process.spec.is_stateless or (process.spec.replace_workers and not process.spec.restart_on_rewind):
                 # Keep all processes of a stateless server, or only the master of replaceable workers.
@@ -317,29 +318,29 @@ class Service:
         if replaced:
             self._await_worker()
 
-    def open_paths(self) -> List[str]:
+    def open_paths(self) -> list[str]:
         """Return the files and directories that the application has open."""
         return list(self._open_files().values())
 
-    def _open_files(self) -> Dict[str, str]:
+    def _open_files(self) -> dict[str, str]:
         """Return the paths by their links in /proc. A writable mapping keeps a file open without a descriptor."""
-        found: Dict[str, str] = {}
+        found: dict[str, str] = {}
         for process in self._application:
             found.update(process.open_paths())
             for process_id in process.process_ids() if self.shim.mapping_count else ():
                 found.update(mapped_paths(process_id))
         return found
 
-    def first_process_ids(self) -> List[int]:
+    def first_process_ids(self) -> list[int]:
         """Return the ids of the processes that the adapter has started for the application."""
         return [process.process_id for process in self._application]
 
-    def open_state_files(self) -> Dict[str, str]:
+    def open_state_files(self) -> dict[str, str]:
         """Return the files and directories of the stores that the application has open, by their links in /proc."""
         found = self._open_files().items()
         return {link: path for link, path in found if any(store.holds(path) for store in self._stores)}
 
-    def deleted_files(self) -> Dict[str, str]:
+    def deleted_files(self) -> dict[str, str]:
         """Return the files of the stores that are gone but that the application has open, by their links in /proc."""
         found = self._open_files().items()
         gone = ((link, path, path.removesuffix(" (deleted)")) for link, path in found if path.endswith(" (deleted)"))
@@ -383,9 +384,9 @@ class Service:
             if spec.preload and not spec.root and spec.ready_address == self._description.http_address:
                 path = process.program(is_running)
                 if why := obstacle(path):
-                    raise StartFailed("process %r runs %s, which %s; %s" % (spec.name, path, why, REMEDY))
+                    raise StartFailed(f"process {spec.name!r} runs {path}, which {why}; {REMEDY}")
 
-    def go_servers(self) -> Set[str]:
+    def go_servers(self) -> set[str]:
         """Return the Go programs among those that serve the running application's requests."""
         plain = {pid for process in self._application if not process.spec.preload for pid in process.process_ids()}
         preloading = [process for process in self._application if process.spec.preload]
@@ -401,7 +402,7 @@ class Service:
         _logger.info("set-up step: %s", step.name)  # The image builder matches this text.
         status = self.launcher.spawn(step, ["/bin/sh", "-ec", step.run]).wait()
         if status != 0:
-            raise StartFailed("the setup step %r failed with status %d; see its output above" % (step.name, status))
+            raise StartFailed(f"the setup step {step.name!r} failed with status {status}; see its output above")
 
     def migrate(self) -> None:
         """Run the container's migrations with the real clock. The databases must be running.
@@ -414,9 +415,7 @@ class Service:
             status = self.spawn(command, tag=self.tag).wait()
             self.kill_application()  # The entry point may have started daemons.
             if status != 0:
-                raise StartFailed(
-                    "command %d of `migrate` failed with status %d; see its output above" % (number, status)
-                )
+                raise StartFailed(f"command {number} of `migrate` failed with status {status}; see its output above")
 
     def spawn(self, command: Command, arguments: Sequence[str] = (), **options: Any) -> "subprocess.Popen[bytes]":
         """Start a command, by default without the shim. See `Launcher.spawn`."""
@@ -458,7 +457,7 @@ class Service:
         with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check:
             stdin.write(text.encode())
             stdin.seek(0)
-            streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            streams: dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
                 if self.settling and self._description.go_programs:
                     streams["supervisor"] = self.settling.supervisor
@@ -467,7 +466,7 @@ class Service:
                 raise WorkerCrashed(str(error)) from error
             output = _await_command(child, deadline_s, output_bytes_max, check, self.exits.alarms)
         if child.returncode < 0:
-            raise WorkerCrashed("command %r was killed by signal %d" % (command.name, -child.returncode))
+            raise WorkerCrashed(f"command {command.name!r} was killed by signal {-child.returncode}")
         lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
         return HttpReply(200, b"OK", lines, output)
 
@@ -533,18 +532,18 @@ class Service:
             if stops:
                 self.stop_application()
 
-    def database_servers(self) -> List[int]:
+    def database_servers(self) -> list[int]:
         """Return the ids of the databases' first processes."""
         return [server.process_id for server in self._databases]
 
-    def awaited_processes(self) -> List[int]:
+    def awaited_processes(self) -> list[int]:
         """Return the processes that a blocked thread may wait for: the databases, and the reader of its output."""
         return self.database_servers() + ([self.container.output_reader_id] if self.container else [])
 
     def _is_working(self) -> bool:
         return is_working(self.tag, self._database_ids(), self.shim.asked_threads())
 
-    def _database_ids(self) -> List[int]:
+    def _database_ids(self) -> list[int]:
         return [pid for server in self._databases for pid in server.process_ids()]
 
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
@@ -557,7 +556,7 @@ class Service:
             crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
             raise crashed("a worker of the service has exited")
 
-    def _await_late_work(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> List[str]:
+    def _await_late_work(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> list[str]:
         """Return the names of the processes that were left behind, and killed."""
         if self.settling:
             self.settling.settle(deadline_s, on_wait, self.exits.serve, lambda: list(late_work.children()))
@@ -580,7 +579,7 @@ class Service:
         status = exchange(address, self._probe, deadline_s, 0, on_wait, self.exits.alarms).status
         if status >= 400:
             failure = BarrierRejected if status < 500 else RequestFailed
-            raise failure("GET %s returned status %d" % (barrier.path, status))
+            raise failure(f"GET {barrier.path} returned status {status}")
 
 
 def _address_for(request: HttpRequest, description: Description) -> str:
@@ -597,17 +596,17 @@ def own_request(request: Request, description: Description) -> HttpRequest:
     """
     parsed = parse_request(encode_request(request, description.host))
     if parsed is None:
-        raise StartFailed("%s %r in the service description is not a valid request" % (request.method, request.path))
+        raise StartFailed(f"{request.method} {request.path!r} in the service description is not a valid request")
     return parsed
 
 
 def _await_command(
     child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int, on_wait: OnWait, alarms: Sequence[int]
-) -> Optional[List[bytes]]:
+) -> list[bytes] | None:
     """Return the output of a command once it has exited, or None if that is larger than `bytes_max`."""
     assert child.stdout is not None
     pipe = child.stdout.fileno()
-    pieces: List[bytes] = []
+    pieces: list[bytes] = []
     size = 0
     try:
         while (left_s := deadline_s - time.monotonic()) > 0:

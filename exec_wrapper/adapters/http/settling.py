@@ -5,8 +5,8 @@ from one deadline to the next, until the *horizon* of `settle_s` has passed.
 """
 
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Callable, Iterator, Optional, Sequence
 
 from exec_wrapper.adapters.errors import WorkNotFinished
 from exec_wrapper.adapters.shim import Shim
@@ -27,7 +27,7 @@ class Settling:
         self._horizon_ns = description.settle_ms * 1_000_000
         self._timeout_ns = description.request_timeout_ms * 1_000_000
         self._program, self._shim, self._awaited = path_beside(description.shim_path), shim, awaited
-        self._supervisor: Optional[Supervisor] = None
+        self._supervisor: Supervisor | None = None
 
     @property
     def supervisor(self) -> Supervisor:

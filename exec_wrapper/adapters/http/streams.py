@@ -6,8 +6,9 @@ limit can be disputed.
 """
 
 import time
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Callable, Dict, Iterable, NamedTuple, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.adapters.errors import EndlessReply, RequestFailed
 from exec_wrapper.adapters.http import process_table
@@ -37,7 +38,7 @@ class Streams:
     """Remembers the endless streams of one domain. Lanes may use it at the same time."""
 
     def __init__(self) -> None:
-        self._known: Dict[bytes, _Endless] = {}
+        self._known: dict[bytes, _Endless] = {}
 
     def watch(self, request: HttpRequest, is_busy: Callable[[], bool]) -> "StreamWatch":
         """Return the watch for a request that is about to be sent."""
@@ -86,7 +87,7 @@ class StreamWatch:
         if self.is_stream:
             self._pause_s, self._line_count = 0.0, self._line_count + piece.count(b"\n")
             if self._line_count > LINES_MAX:
-                raise EndlessReply("its event stream has more than %d lines" % LINES_MAX, self._target)
+                raise EndlessReply(f"its event stream has more than {LINES_MAX} lines", self._target)
 
     def sample(self) -> float:
         """Look at the service if that is due, and return the seconds until the next look. Raises `EndlessReply`."""

@@ -8,9 +8,10 @@ import logging
 import os
 import time
 from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Callable, Deque, Dict, Iterator, List, Optional, Protocol, Sequence, Tuple, TypeVar
+from typing import Protocol, TypeVar
 
 from exec_wrapper.adapters.container.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.errors import (
@@ -85,7 +86,7 @@ class Memory(Protocol):
 class Upkeep:
     """Owns a service's processes and stores, and keeps them consistent. `Runner` executes the requests."""
 
-    def __init__(self, description: Description, clients: Optional[Clients]) -> None:
+    def __init__(self, description: Description, clients: Clients | None) -> None:
         """Start nothing yet. Without `clients`, only the service's own processes use the stores."""
         self.description, self._clients, self.is_snapshot_open = description, clients, False
         self._are_caches_stale = self.is_restart_due = self.is_discard_planned = False
@@ -94,7 +95,7 @@ class Upkeep:
         """Whether stale caches take the restart of a process, and not only new workers."""
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
-        self._undone_files: Dict[str, Version] = {}
+        self._undone_files: dict[str, Version] = {}
         """The version of each open file that the application created while it started, by its link in /proc;
         None if the application has deleted the file itself."""
         self._rewritten_files = RewrittenFiles()
@@ -109,10 +110,10 @@ class Upkeep:
         for other in self.state.stores.values():
             if hasattr(other, "command_count"):  # Not every image can import that store's driver.
                 other.command_count = self.service.shim.command_count
-        self.memory: Optional[Memory] = None
+        self.memory: Memory | None = None
         self.has_served = False
         """Whether the application has had a request since it started, so that it may owe a write."""
-        self.notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
+        self.notices: deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self.strays = Strays(self.service.shim, self.notices.append)
         self.lane_count = min(configured_lanes(), LANES_MAX)
         self.lanes = Lanes(description, self.service, self.state.stores.values(), self.lane_count)
@@ -164,7 +165,7 @@ class Upkeep:
         if not self._send_notice(notice):
             self.notices.append(notice)
 
-    def _set_file_times(self, times_s: Dict[Tuple[int, int, int], int]) -> None:
+    def _set_file_times(self, times_s: dict[tuple[int, int, int], int]) -> None:
         for store in self._file_stores:
             store.set_times(times_s)
 
@@ -235,16 +236,18 @@ class Upkeep:
             self.service.run_ahead(RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32)), False)
             self.state.check_unchanged()
         except RequestFailed as error:
-            self._notify_now(Notice(BACKGROUND_SKIPPED, "the check for unsaved work has failed: %s" % error))
+            self._notify_now(Notice(BACKGROUND_SKIPPED, f"the check for unsaved work has failed: {error}"))
             self.undo(error)
         except StrayChange as error:
-            text = "%s still had to change %s" % (self.service.shim.take_stray_writer() or "a process", error.places)
+            text = "{} still had to change {}".format(
+                self.service.shim.take_stray_writer() or "a process", error.places
+            )
             _logger.warning("unsaved work: %s", text)
             self._notify_now(Notice(UNSAVED_WORK, text))
             self.undo(RequestFailed(text))
         self.service.shim.take_stray_writer()
 
-    def _take_undone_databases(self) -> List[str]:
+    def _take_undone_databases(self) -> list[str]:
         return [path for store in self._file_stores for path in store.take_undone_databases()]
 
     def _has_replaced_file_open(self) -> bool:
@@ -257,7 +260,7 @@ class Upkeep:
         if self.service.start_application():
             self._undo_start()
 
-    def _try_migration(self) -> Optional[str]:
+    def _try_migration(self) -> str | None:
         """If the state is from another container image, do what an upgrade would do, and undo it.
 
         Returns why the state needs that upgrade, or an empty string; None if the application was not restarted.
@@ -273,8 +276,8 @@ class Upkeep:
             cause = str(error)
         self.service.start_application()
         if places := self._undo_start():
-            cause = cause or "its start changes %s" % places
-        return cause and "the data needs `spare service upgrade` for this container image: %s" % cause
+            cause = cause or f"its start changes {places}"
+        return cause and f"the data needs `spare service upgrade` for this container image: {cause}"
 
     def _undo_start(self) -> str:
         """Undo what the application has written while it started, outside any request. Return where it has written."""
@@ -300,7 +303,7 @@ class Upkeep:
         self._rewritten_files.note_start(undone, self.service.first_process_ids(), open_files)
         return places
 
-    def _uncaptured_files(self) -> Dict[Path, bytes]:
+    def _uncaptured_files(self) -> dict[Path, bytes]:
         """Return the update for the directory of each file store. `discard` must follow."""
         directories = live_directories(self.description)
         names = [spec.name for spec in self.description.stores if spec.kind == "files"]
@@ -311,14 +314,14 @@ class Upkeep:
         for link, known in self._undone_files.items():
             path = self.service.deleted_files().get(link) if known and version_of(link) != known else None
             if path:
-                text = "has written to %s, which the service created while it started; create it in a step" % path
+                text = f"has written to {path}, which the service created while it started; create it in a step"
                 self.notices.append(Notice(BACKGROUND_SKIPPED, "a request was refused, because it " + text))
                 raise WriteRefused("it " + text)
         for path, is_held in self._rewritten_files.take_written():
             text = (
-                "a request has written to %s, which the service had changed while it started; a cell undoes that "
+                f"a request has written to {path}, which the service had changed while it started; a cell undoes that "
                 "change, so the write may damage the file. Use SQLite or a database server instead, or list a "
-                "lock file in state_exclude" % path
+                "lock file in state_exclude"
             )
             self.notices.append(Notice(BACKGROUND_SKIPPED, text))
             # Earlier releases have served other services with such a file, which may be a log.
@@ -440,7 +443,7 @@ class Upkeep:
         self.state.start_databases(self.service.start_databases)
         self.state.reopen()
 
-    def _warm_up(self, failure: Optional[str]) -> None:
+    def _warm_up(self, failure: str | None) -> None:
         """Warm up for a new state. Even if processes are replaced afterwards, the page cache stays warm."""
         description = self.description
         has_workers = any(process.replace_workers for process in description.processes)
@@ -460,13 +463,13 @@ class Upkeep:
                 with self.service.starting():
                     status = self.service.request(own_request(request, self.description), context, 0).status
             except RequestFailed as error:
-                failure = "the warm-up request for %s failed: %s" % (request.path, error)
+                failure = f"the warm-up request for {request.path} failed: {error}"
                 _logger.warning("%s", failure)
                 self.undo(error)
                 self._repeats_warm_up = False  # Each restart could cost a timeout.
                 continue
             if status >= 500:
-                failure = "the warm-up request for %s returned status %d" % (request.path, status)
+                failure = f"the warm-up request for {request.path} returned status {status}"
                 _logger.warning("%s", failure)
             has_written |= self.discard()
             if not self._repeats_warm_up:
@@ -557,8 +560,8 @@ class Upkeep:
     def _require_format(self, state_format: int) -> None:
         if state_format != self.description.state_format:
             raise AdapterError(
-                "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
-                % (state_format, self.description.name, self.description.state_format)
+                f"the cell's state has format {state_format}, and this image of {self.description.name} has format "
+                f"{self.description.state_format}; see `spare service upgrade`"
             )
 
 

@@ -1,6 +1,5 @@
 """The TCP addresses at which the adapter takes a service's mail and calls. No I/O."""
 
-from typing import List, Tuple
 from urllib.parse import urlsplit
 
 from exec_wrapper.protocol.description import Description
@@ -10,7 +9,7 @@ NAME_SERVER = ("127.0.0.1", 53)
 DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def tcp_addresses(description: Description) -> List[Tuple[str, int]]:
+def tcp_addresses(description: Description) -> list[tuple[str, int]]:
     """Return `SMTP` and the addresses for HTTP; none if the adapter shares its network with other programs."""
     if not description.has_own_network:
         return []

@@ -6,8 +6,8 @@ Source: RFC 9112.
 """
 
 import re
+from collections.abc import Callable, Generator
 from http import HTTPStatus
-from typing import Callable, Generator, List, Optional, Union
 
 from exec_wrapper.adapters.outside.addresses import DEFAULT_PORTS
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
@@ -27,11 +27,11 @@ class OpenCall:
 
     def __init__(self, call: Call, rule: OutsideRule) -> None:
         self.call, self.rule = call, rule
-        self.answer: Optional[Answer] = None
+        self.answer: Answer | None = None
 
 
 def speak_http(
-    stream: Stream, scheme: str, port: int, ask: Callable[[Call], Union[Answer, OpenCall, None]], bytes_max: int
+    stream: Stream, scheme: str, port: int, ask: Callable[[Call], Answer | OpenCall | None], bytes_max: int
 ) -> Dialogue:
     """Pass one call to `ask`. If that returns None, stay silent until the service has closed the connection."""
     first, *lines = ((yield from stream.read_until(b"\r\n\r\n", http.HEAD_BYTES_MAX)) or b"").split(b"\r\n")
@@ -43,19 +43,19 @@ def speak_http(
         return
     if (http.header_value(lines, b"expect") or b"").lower() == b"100-continue":
         stream.output += b"HTTP/1.1 100 Continue\r\n\r\n"
-    answer: Union[Answer, OpenCall, None]
+    answer: Answer | OpenCall | None
     try:
         body = yield from _read_body(stream, lines, bytes_max)
     except ValueError:
         stream.output += _encode(_MALFORMED, request.method)
         return
     if body is None:
-        answer = error_answer(413, "call-too-large", "The call exceeds %d bytes. It was not made." % bytes_max)
+        answer = error_answer(413, "call-too-large", f"The call exceeds {bytes_max} bytes. It was not made.")
     else:
-        authority = host[1].decode().lower() + ("" if port == DEFAULT_PORTS[scheme] else ":%d" % port)
+        authority = host[1].decode().lower() + ("" if port == DEFAULT_PORTS[scheme] else f":{port}")
         fields = (line.partition(b":") for line in kept)
         headers = [(name.decode(), value.strip(b" \t").decode("latin-1")) for name, _, value in fields]
-        url = "%s://%s%s" % (scheme, authority, request.target.decode())
+        url = f"{scheme}://{authority}{request.target.decode()}"
         answer = ask(Call(request.method.decode(), url, headers, body))
     while isinstance(answer, OpenCall):
         yield from stream.wait()
@@ -66,7 +66,7 @@ def speak_http(
         stream.output += _encode(answer, request.method)
 
 
-def _read_body(stream: Stream, lines: List[bytes], bytes_max: int) -> Generator[None, None, Optional[bytes]]:
+def _read_body(stream: Stream, lines: list[bytes], bytes_max: int) -> Generator[None, None, bytes | None]:
     """Return None if the body is too large. Raises `ValueError` if it is malformed."""
     encoding = http.header_value(lines, b"transfer-encoding")
     if encoding is None:
@@ -90,7 +90,10 @@ def _read_body(stream: Stream, lines: List[bytes], bytes_max: int) -> Generator[
 
 def _encode(answer: Answer, method: bytes) -> bytes:
     """An answer comes from the remote side, so a line break in one of its fields must not begin another field."""
-    lines = [re.sub(r"[\0\r\n]", " ", "%s: %s" % tuple(field)).encode("latin-1", "replace") for field in answer.headers]
+    lines = [
+        re.sub(r"[\0\r\n]", " ", "{}: {}".format(*tuple(field))).encode("latin-1", "replace")
+        for field in answer.headers
+    ]
     has_body = http.has_body(answer.status, method)
     length = b"%d" % len(answer.body) if has_body else http.header_value(lines, b"content-length") or b""
     lines = [line for line in lines if http.header_name(line) not in _OF_CONNECTION]

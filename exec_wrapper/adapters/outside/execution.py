@@ -5,7 +5,8 @@ answers to its earlier calls. Source: docs/internals/rules/outside.md.
 """
 
 import hashlib
-from typing import Callable, List, NamedTuple, Optional, Sequence, Tuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OutsideRule
@@ -39,7 +40,7 @@ class Answered(NamedTuple):
     """What the service receives for a call."""
 
     answer: m.Answer
-    context: Optional[RequestContext] = None
+    context: RequestContext | None = None
     """If set, the service continues with this time and seed (G6)."""
 
 
@@ -48,7 +49,7 @@ class Request(NamedTuple):
 
     payload: bytes
     """The client's or the operator's request. Empty for a job."""
-    job: Optional[Job]
+    job: Job | None
     context: RequestContext
     """The context with which the service starts. In a replay, that of the first execution."""
     recorded: Sequence[Recorded] = ()
@@ -67,7 +68,7 @@ class Execution:
         rules: Sequence[OutsideRule],
         has_room: Callable[[Sequence[int]], bool],
         has_gateway: Callable[[int], bool],
-        resume: Optional[m.Message],
+        resume: m.Message | None,
         is_tentative: bool,
     ) -> None:
         """Only the ledger creates executions."""
@@ -78,9 +79,9 @@ class Execution:
         """The message that causes a replay."""
         self.is_tentative = is_tentative
         """Another request has the hold, so this one is answered only if it changes nothing (G3)."""
-        self.deferred: List[Tuple[str, bytes]] = []
+        self.deferred: list[tuple[str, bytes]] = []
         """The kind and the packed content of each item for the outbox."""
-        self.stopped_at: Optional[Tuple[m.Call, OutsideRule]] = None
+        self.stopped_at: tuple[m.Call, OutsideRule] | None = None
         """The call that has no answer yet."""
         self.has_called = False
         """Whether the service has made a lookup or an effect. Its workers must then be replaced (G10)."""
@@ -95,7 +96,7 @@ class Execution:
         """Whether the service has not asked for one of the recorded effects (G7)."""
         return any(recorded.is_effect for recorded in self._unused)
 
-    def take_answer(self) -> Optional[m.Answer]:
+    def take_answer(self) -> m.Answer | None:
         """Return the answer that a daemon's run brings, if any. That run repeats no call."""
         return m.unpack(m.Answer, self._unused.pop().packed_answer) if self._unused else None
 
@@ -103,7 +104,7 @@ class Execution:
         """Accept a mail, unless it exceeds `ITEM_BYTES_MAX` or the outbox is full."""
         return len(mail.data) <= m.ITEM_BYTES_MAX and self._defer(m.MAIL, m.pack(mail))
 
-    def call(self, call: m.Call) -> Optional[Answered]:
+    def call(self, call: m.Call) -> Answered | None:
         """Return the answer to a call. None means that the adapter must stop the service and call `Ledger.park`.
 
         The adapter reports the answers `UNLISTED` and `OUTBOX_FULL` to the operator.
@@ -128,7 +129,7 @@ class Execution:
         self.stopped_at = call, rule
         return None
 
-    def _match(self, digest: str) -> Optional[Recorded]:
+    def _match(self, digest: str) -> Recorded | None:
         """Equal calls get their answers in the recorded order. Among the effects, only the next one matches (G7)."""
         next_effect = next((recorded for recorded in self._unused if recorded.is_effect), None)
         candidates = (recorded for recorded in self._unused if recorded is next_effect or not recorded.is_effect)

@@ -9,10 +9,10 @@ import pwd
 import socket
 import time
 from collections import deque
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Callable, ContextManager, Deque, Dict, Iterator, List, Optional, Sequence, Union
 from urllib.parse import urlsplit
 
 from exec_wrapper.adapters.errors import Parked
@@ -65,10 +65,10 @@ class ServiceExits:
         self._shim, self._refuse_reads = shim, refuse_reads
         self._listed_hosts = {urlsplit(rule.url).hostname for rule in description.outside}
         self._calls_any_host = description.calls_any_host
-        self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
+        self._notices: deque[Notice] = deque(maxlen=_NOTICES_MAX)
         """Not those of the adapter, so that a request with many unlisted calls cannot displace an alarm."""
-        self._execution: Optional[executions.Execution] = None
-        self._open_calls: Optional[List[OpenCall]] = None
+        self._execution: executions.Execution | None = None
+        self._open_calls: list[OpenCall] | None = None
         self._silent_until_s = 0.0
         self._has_parked = False
         """The processes of a parked request may have sent further calls before they were killed."""
@@ -76,12 +76,12 @@ class ServiceExits:
         if tcp:
             require_own_network()
         # At the addresses in `greeting`, the server speaks first. At those in `waiting`, the client does.
-        greeting: Dict[Address, Speak] = {
+        greeting: dict[Address, Speak] = {
             Path(description.run_directory, SOCKET_NAME): partial(self._take_mailer, speak_sendmail),
             **{address: partial(self._take_mailer, speak_smtp) for address in tcp if address == addresses.SMTP},
         }
         for_calls = [address for address in tcp if address not in greeting]
-        waiting: Dict[Address, Speak] = {address: partial(self._take_caller, address[1]) for address in for_calls}
+        waiting: dict[Address, Speak] = {address: partial(self._take_caller, address[1]) for address in for_calls}
         every_name_at = description.outside_address if waiting and description.calls_any_host else ""
         if every_name_at:
             close_other_ports(every_name_at, [port for host, port in tcp if host == every_name_at])
@@ -102,7 +102,7 @@ class ServiceExits:
         self._item_bytes_max = min(m.ITEM_BYTES_MAX, result_bytes_max * 3 // 4)
 
     @contextmanager
-    def open_for(self, execution: executions.Execution, calls: Optional[List[OpenCall]] = None) -> Iterator[None]:
+    def open_for(self, execution: executions.Execution, calls: list[OpenCall] | None = None) -> Iterator[None]:
         """Pass what arrives during the block to `execution`. With `calls`, one that needs an answer is added there.
 
         Raises:
@@ -140,7 +140,7 @@ class ServiceExits:
         self.check()
         return step_count
 
-    def silent(self) -> ContextManager[bool]:
+    def silent(self) -> AbstractContextManager[bool]:
         """Answer nothing during the block, so that the moment of an answer cannot differ between replicas."""
         return self._terminator.lock
 
@@ -151,17 +151,17 @@ class ServiceExits:
 
     def refuse_call(self, call: m.Call, cause: str) -> m.Answer:
         """Report that a call of background work cannot be made, and return its answer."""
-        text = "%s was not called, because %s" % (urlsplit(call.url).netloc, cause)
+        text = f"{urlsplit(call.url).netloc} was not called, because {cause}"
         self._notices.append(Notice(BACKGROUND_SKIPPED, text))
-        return m.error_answer(503, "call-not-made", "The call was not made, because %s." % cause)
+        return m.error_answer(503, "call-not-made", f"The call was not made, because {cause}.")
 
-    def take_notices(self) -> List[Notice]:
+    def take_notices(self) -> list[Notice]:
         """Return what was refused, once. The method of a call is unknown if no rule names its host."""
         host, _, port = self._shim.take_unknown_host().rpartition(":")
         if host and not self._is_listed(host.lower()):  # Such a name fails only in a look-up for IPv6.
             shown = "" if port in ("80", "443") or not port.isdigit() else ":" + port
             scheme = "http" if port == "80" else "https"
-            self._notices.append(Notice(UNLISTED_CALL, "* %s://%s%s/" % (scheme, host, shown)))
+            self._notices.append(Notice(UNLISTED_CALL, f"* {scheme}://{host}{shown}/"))
         return [self._notices.popleft() for _ in range(len(self._notices))]
 
     def _is_listed(self, host: str) -> bool:
@@ -174,12 +174,12 @@ class ServiceExits:
         self.has_used_workers |= uses_tls and (self._open_calls is None or self._shim.has_server_called)
         return speak_http(stream, "https" if uses_tls else "http", port, self._take_call, self._item_bytes_max)
 
-    def _take_mail(self, sender: str, recipients: Sequence[str], data: bytes) -> Optional[Rejection]:
+    def _take_mail(self, sender: str, recipients: Sequence[str], data: bytes) -> Rejection | None:
         # `sendmail` cannot refuse a single recipient. One that is not valid fails in the outbox instead.
         if not (any(map(can_be_address, recipients)) and can_be_address(sender or "nobody")):
             return Rejection("The mail has no recipient, or an address that is not valid", is_temporary=False)
         if len(recipients) > RECIPIENTS_MAX:
-            return Rejection("A mail may have at most %d recipients" % RECIPIENTS_MAX, is_temporary=False)
+            return Rejection(f"A mail may have at most {RECIPIENTS_MAX} recipients", is_temporary=False)
         local = [recipient for recipient in recipients if is_local(recipient, sender, _is_user)]
         if local:  # No relay could deliver it, so it would fail, and stay in the outbox.
             _logger.warning("mail for %r: %r", ", ".join(local), data[:_LOGGED_BYTES_MAX].decode(errors="replace"))
@@ -191,10 +191,10 @@ class ServiceExits:
             return Rejection(_NO_REQUEST, is_temporary=True)
         if self._execution.send_mail(m.Mail(sender, recipients, data)):
             return None
-        self._notices.append(Notice(OUTBOX_FULL, "a mail from %s" % sender))
+        self._notices.append(Notice(OUTBOX_FULL, f"a mail from {sender}"))
         return Rejection("The outbox is full; see `spare outbox list`", is_temporary=True)
 
-    def _take_call(self, call: m.Call) -> Union[m.Answer, OpenCall, None]:
+    def _take_call(self, call: m.Call) -> m.Answer | OpenCall | None:
         """Return the answer to a call, an `OpenCall` if a daemon must wait for it, or None if the request is parked."""
         execution = self._execution
         if execution is None:
@@ -230,7 +230,7 @@ class ServiceExits:
             self._notices.append(Notice(BACKGROUND_SKIPPED, "before a restart, a timer still had to " + attempt))
             return
         moment = "during a warm-up" if self._shim.is_open else "between requests"
-        text = REFUSED_ATTEMPT + "%s %s, which was refused" % (attempt, moment)
+        text = REFUSED_ATTEMPT + f"{attempt} {moment}, which was refused"
         _logger.warning("%s", text)
         if not self._shim.is_open and time.monotonic() >= self._silent_until_s:
             self._silent_until_s = time.monotonic() + MEMORY_S

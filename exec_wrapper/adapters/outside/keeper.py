@@ -2,7 +2,7 @@
 
 import os
 import time
-from typing import Callable, List, Mapping, Union
+from collections.abc import Callable, Mapping
 
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
@@ -53,7 +53,7 @@ class Keeper:
         self._reported = OutboxReport(bytes_max=OUTBOX_BYTES_MAX, items_max=OUTBOX_ITEMS_MAX)
         self._reported_version = -1
 
-    def begin(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:
+    def begin(self, payload: bytes, context: RequestContext) -> Verdict | Execution:
         """Like `Ledger.begin`, but refuse an operator's request that changes more records than fit an update."""
         step = self.ledger.begin(payload, context)
         if isinstance(step, Verdict):
@@ -85,7 +85,7 @@ class Keeper:
         if verdict.abandoned:
             self._notify(Notice(EFFECT_ABANDONED, verdict.abandoned))
 
-    def take_report(self) -> List[Notice]:
+    def take_report(self) -> list[Notice]:
         """Return the state of the outbox, if it has changed since the last call."""
         if self._reported_version == self.store.version:
             return []

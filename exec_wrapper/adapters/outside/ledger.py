@@ -13,7 +13,8 @@ a request that has ended, `hold`, `no-gateway`, and those of `outbox` and `losse
 in docs/internals/rules/outside.md.
 """
 
-from typing import Any, Callable, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.outside import losses
 from exec_wrapper.adapters.outside.execution import Execution, Job, Recorded, Request, digest_of
@@ -56,15 +57,15 @@ INTERRUPTED = http.error_reply(
     502, "interrupted", "The request was interrupted. Its outside call may have been made, and earlier changes remain."
 )
 TOO_MANY_CALLS = http.error_reply(
-    508, "too-many-calls", "The request makes more than %d outside calls. Nothing was changed." % m.CALLS_MAX
+    508, "too-many-calls", f"The request makes more than {m.CALLS_MAX} outside calls. Nothing was changed."
 )
 TOO_MANY_PARKED = http.error_reply(
-    503, "too-many-waiting", "%d requests are waiting for outside calls. Nothing was changed; try again." % m.PARKED_MAX
+    503, "too-many-waiting", f"{m.PARKED_MAX} requests are waiting for outside calls. Nothing was changed; try again."
 )
 RECORD_TOO_LARGE = http.error_reply(
     507,
     "call-too-large",
-    "The request, its outside calls and its changes exceed %d MiB. Nothing was changed." % (m.RECORD_BYTES_MAX >> 20),
+    "The request, its outside calls and its changes exceed %s MiB. Nothing was changed." % (m.RECORD_BYTES_MAX >> 20),
 )
 NOT_SIGNED = http.error_reply(403, "not-signed", "The message is not signed with a gateway key that this image lists.")
 NOT_CURRENT = http.error_reply(403, "not-current", "The gateway's clock is more than a minute from the cell's time.")
@@ -116,7 +117,7 @@ class _History(NamedTuple):
     """The fields of the `Request`."""
     packed_call: bytes
     prefix: bytes
-    deferred: Sequence[Tuple[str, bytes]]
+    deferred: Sequence[tuple[str, bytes]]
     """The mail and the deferred calls that belong to the prefix."""
 
 
@@ -152,7 +153,7 @@ class Ledger:
         """Whether `begin` has every client's request executed, and lets it keep its changes."""
         return not self.is_held and losses.REFUSING not in self._stored
 
-    def begin(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:
+    def begin(self, payload: bytes, context: RequestContext) -> Verdict | Execution:
         """Decide whether the service executes a request, and which one."""
         if payload.startswith(m.MESSAGE_START):
             return self._receive(payload, context)
@@ -214,7 +215,7 @@ class Ledger:
         return turn.verdict(m.Status(m.PARKED, identity, step).reply(shown))
 
     def end_run(
-        self, execution: Execution, reply: http.HttpReply, open_call: Optional[Tuple[m.Call, OutsideRule]], token: str
+        self, execution: Execution, reply: http.HttpReply, open_call: tuple[m.Call, OutsideRule] | None, token: str
     ) -> Verdict:
         """A daemon's run has ended, and keeps its changes. Park its open call, whose answer then runs the step `token`.
 
@@ -260,7 +261,7 @@ class Ledger:
         lacks_relay = not self._last_poll.has_relay and bool(records.select(m.MAIL + "."))
         return Outbox(records, 0).report()._replace(gateway_us=self._last_poll.issued_us, lacks_relay=lacks_relay)
 
-    def _receive(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:
+    def _receive(self, payload: bytes, context: RequestContext) -> Verdict | Execution:
         """Handle a message of a gateway. Only `work` and `resume` can lead to an execution."""
         message = m.decode_message(payload, self._is_signed)
         if message is None or abs(context.timestamp_us - message.issued_us) > m.VALID_US:  # G9
@@ -294,7 +295,7 @@ class Ledger:
         return turn.verdict(status.reply())
 
     def _execution(
-        self, request: Request, context: RequestContext, resume: Optional[m.Message], is_tentative: bool
+        self, request: Request, context: RequestContext, resume: m.Message | None, is_tentative: bool
     ) -> Execution:
         return Execution(request, context, self._rules, self._has_room, self._has_gateway, resume, is_tentative)
 
@@ -336,11 +337,11 @@ class _Turn:
     def holder(self) -> str:
         return (self.records.get(_HOLD) or b"").decode()
 
-    def parked(self, identity: str) -> Optional[_Parked]:
+    def parked(self, identity: str) -> _Parked | None:
         packed = self.records.get("parked." + identity)
         return m.unpack(_Parked, packed) if packed else None
 
-    def all_parked(self) -> List[_Parked]:
+    def all_parked(self) -> list[_Parked]:
         return [m.unpack(_Parked, self.records[key]) for key in self.records.select("parked.")]
 
     def save(self, parked: _Parked) -> None:
@@ -355,7 +356,7 @@ class _Turn:
             return self.ended(identity) or m.Status(m.GONE)
         return m.Status(m.PARKED if parked.is_open(self.now_us) else m.TAKEN, identity, parked.step)
 
-    def ended(self, identity: str) -> Optional[m.Status]:
+    def ended(self, identity: str) -> m.Status | None:
         key = self.records.find(identity, "ended.")
         return m.unpack(m.Status, self.records[key]) if key else None
 
@@ -410,7 +411,7 @@ class _Turn:
         answers = [Recorded(*fields) for fields in [*recorded, latest]]
         return Request(payload, job and Job(*job), RequestContext(*context), answers)
 
-    def queue(self, deferred: Sequence[Tuple[str, bytes]]) -> None:
+    def queue(self, deferred: Sequence[tuple[str, bytes]]) -> None:
         for number, (kind, packed_item) in enumerate(deferred, 1):
             self.outbox.add(new_id(self._context, number), kind, packed_item)
 
@@ -448,7 +449,7 @@ class _Turn:
             self.records.delete(_HOLD)
         for key in ["parked." + status.id, "history." + status.id, *self.records.select("ended.")[: 1 - KEPT_MAX]]:
             self.records.delete(key)
-        self.records["ended.%016d.%s" % (self.now_us, status.id)] = m.pack(status)
+        self.records[f"ended.{self.now_us:016d}.{status.id}"] = m.pack(status)
         return status
 
     def _encode(self, reply: http.HttpReply, payload: bytes) -> bytes:

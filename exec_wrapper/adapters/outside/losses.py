@@ -6,7 +6,7 @@ and survives with the state. It does not depend on the description, so all image
 """
 
 import re
-from typing import List, Mapping
+from collections.abc import Mapping
 
 from exec_wrapper.adapters.outside.records import Records
 from exec_wrapper.protocol import http_messages as http
@@ -54,7 +54,7 @@ class LossNotices:
         self._unsent = [Notice(STRAY_CHANGES, REFUSE)] if self._is_counted else []
         self._was_refusing = False
 
-    def take(self) -> List[Notice]:
+    def take(self) -> list[Notice]:
         """Return what has changed since the last call."""
         notices, self._unsent = self._unsent, []
         if self._was_refusing != (REFUSING in self._stored):

@@ -9,9 +9,10 @@ import email.utils
 import getopt
 import os
 import re
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from email.utils import formataddr, getaddresses
-from typing import Any, Callable, Dict, List, NamedTuple, Optional, Sequence, Tuple
+from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 from exec_wrapper.protocol.mail_text import ENCODED_WORD, IN_BRACKETS, QUOTED, quote_names, without_preamble
@@ -35,7 +36,7 @@ _UNREADABLE = "A list of addresses is malformed or too long; put commas between 
 _LISTS_CHARACTERS_MAX = 256 * RECIPIENTS_MAX
 _OPENINGS_MAX = 200
 """The comments and groups in one list of addresses. The parser recurses at each, and the stack left to it varies."""
-_LENIENT: Dict[str, Any] = {"strict": False} if getattr(email.utils, "supports_strict_parsing", False) else {}
+_LENIENT: dict[str, Any] = {"strict": False} if getattr(email.utils, "supports_strict_parsing", False) else {}
 
 
 class Rejection(NamedTuple):
@@ -49,14 +50,14 @@ class _UnreadableAddresses(Exception):
     """Raised instead of leaving out a recipient."""
 
 
-Submit = Callable[[str, Sequence[str], bytes], Optional[Rejection]]
+Submit = Callable[[str, Sequence[str], bytes], Rejection | None]
 """Queues a mail, given its sender, its recipients, and the message with CRLF."""
 
 
 def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
     """Be an SMTP server without TLS and without a password."""
-    sender: Optional[str] = None
-    recipients: List[str] = []
+    sender: str | None = None
+    recipients: list[str] = []
     reply = "220 localhost ESMTP"
     while True:
         stream.output += reply.encode("ascii", "backslashreplace") + b"\r\n"
@@ -80,7 +81,7 @@ def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
             message = b"" if data is None else _with_crlf((data.replace(b"\r\n.", b"\r\n") + b"\r\n")[2:])
             rejection = _too_large(bytes_max) if data is None else submit(sender, recipients, message)
             if rejection is not None:
-                reply = "%d %s" % (451 if rejection.is_temporary else 554, " ".join(rejection.text.split()))
+                reply = "{} {}".format(451 if rejection.is_temporary else 554, " ".join(rejection.text.split()))
             sender, recipients = None, []
         elif verb != "NOOP":
             reply = _smtp_error(verb, is_well_formed=verb == "DATA" or bool(path))
@@ -102,11 +103,11 @@ def is_local(recipient: str, sender: str, is_user: Callable[[str], bool]) -> boo
     return is_user(recipient) or (bool(sender) and "@" not in sender) or sender.rpartition("@")[2] in _LOCAL_DOMAINS
 
 
-def _add_recipient(recipients: List[str], address: str) -> str:
+def _add_recipient(recipients: list[str], address: str) -> str:
     if not can_be_address(address):
         return "501 The address is malformed"
     if len(recipients) >= RECIPIENTS_MAX:
-        return "452 A mail may have at most %d recipients" % RECIPIENTS_MAX
+        return f"452 A mail may have at most {RECIPIENTS_MAX} recipients"
     recipients.append(address)
     return "250 OK"
 
@@ -144,7 +145,7 @@ def speak_sendmail(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
     stream.output += bytes([0, status]) + text.encode(errors="backslashreplace")
 
 
-def _parse_arguments(data: Optional[bytes]) -> Tuple[Dict[str, str], List[str]]:
+def _parse_arguments(data: bytes | None) -> tuple[dict[str, str], list[str]]:
     if data is None:
         raise getopt.GetoptError("the command line is too long")
     pairs, addresses = getopt.gnu_getopt(data.decode(errors="replace").split("\0")[:-1], _OPTIONS)
@@ -152,11 +153,11 @@ def _parse_arguments(data: Optional[bytes]) -> Tuple[Dict[str, str], List[str]]:
     if any(_IGNORE_DOTS.fullmatch(name + value) for name, value in pairs):
         options["-i"] = ""
     if options.get("-b", "m") not in ("m", "s"):
-        raise getopt.GetoptError("option -b%s is not supported; `spare outbox` shows the queue" % options["-b"])
+        raise getopt.GetoptError("option -b{} is not supported; `spare outbox` shows the queue".format(options["-b"]))
     return options, addresses
 
 
-def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tuple[str, List[str], bytes]:
+def _envelope(options: dict[str, str], addresses: list[str], data: bytes) -> tuple[str, list[str], bytes]:
     """Return the sender, the recipients and the message. The message gets a `From` field, and loses `Bcc`."""
     data = without_preamble(data)
     message = _with_crlf(data if "-i" in options else re.split(rb"(?m)^\.\r?$", data, maxsplit=1)[0])
@@ -176,7 +177,7 @@ def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tup
     return sender, recipients, b"".join([*head, b"\r\n", message[end:].removeprefix(b"\r\n")])
 
 
-def _recipients(values: List[str]) -> List[str]:
+def _recipients(values: list[str]) -> list[str]:
     """Parse lists of recipients. Raise `_UnreadableAddresses` if an address outside quotes and comments is left out.
 
     For example, `a@h B <b@h>` may lack a comma, or quotes.
@@ -192,13 +193,13 @@ def _recipients(values: List[str]) -> List[str]:
     return found
 
 
-def _addresses(values: List[str]) -> List[str]:
+def _addresses(values: list[str]) -> list[str]:
     if sum(map(len, values)) > _LISTS_CHARACTERS_MAX:
         raise _UnreadableAddresses
     return [address for value in values for address in _parse_list(value)]
 
 
-def _parse_list(value: str) -> List[str]:
+def _parse_list(value: str) -> list[str]:
     """Parse one list of addresses. Raise `_UnreadableAddresses` if the result is in doubt.
 
     The strict parser returns nothing for a list with any flaw. The lenient one may take a name for an address.
@@ -239,4 +240,4 @@ def _with_crlf(data: bytes) -> bytes:
 
 
 def _too_large(bytes_max: int) -> Rejection:
-    return Rejection("A mail may have at most %d bytes" % bytes_max, is_temporary=False)
+    return Rejection(f"A mail may have at most {bytes_max} bytes", is_temporary=False)

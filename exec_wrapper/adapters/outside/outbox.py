@@ -5,10 +5,11 @@ contains the queue and two times, so that a poll can choose among thousands of i
 """
 
 import json
+from collections.abc import Sequence
 from email.parser import BytesHeaderParser
 from email.policy import default as default_policy
 from itertools import islice
-from typing import Dict, List, NamedTuple, Optional, Sequence, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.adapters.outside.records import Records
 from exec_wrapper.protocol import http_messages as http
@@ -36,7 +37,7 @@ class _Key(NamedTuple):
     id: str
 
     def __str__(self) -> str:
-        return "%s.%016d.%d.%s" % self
+        return "{}.{:016d}.{:d}.{}".format(*self)
 
 
 def _parse_key(key: str) -> _Key:
@@ -85,7 +86,7 @@ class Outbox:
 
     # ── the gateway's messages ──
 
-    def due(self, kind: str) -> List[Tuple[str, int]]:
+    def due(self, kind: str) -> list[tuple[str, int]]:
         """Return the id and the step of the items that have been due for longest."""
         due = filter(self._is_due, map(_parse_key, self._records.select(kind + ".")))
         return [(key.id, self._entry(key).attempts) for key in islice(due, POLLED_MAX)]
@@ -160,7 +161,7 @@ class Outbox:
         """
         keys = [_parse_key(key) for key in self._records.select(*_QUEUES)]
         wanted = set(ids or (["all"] if action == "list" else []))
-        result: Dict[str, object] = {"unknown": sorted(wanted - {"all", _FAILED} - {key.id for key in keys})}
+        result: dict[str, object] = {"unknown": sorted(wanted - {"all", _FAILED} - {key.id for key in keys})}
         keys = [key for key in keys if wanted & {"all", key.id} or (key.queue == _FAILED and _FAILED in wanted)]
         keys.sort(key=lambda key: (key.queue != _FAILED, key.queued_us))
         if action == "list":
@@ -183,11 +184,11 @@ class Outbox:
         self._move(key, entry.kind, self._now_us, entry._replace(first_attempt_us=0, nonce=""))
         return True
 
-    def _show(self, key: _Key) -> Dict[str, object]:
+    def _show(self, key: _Key) -> dict[str, object]:
         entry = self._entry(key)
         item = self._records["item." + key.id]
         state = _FAILED if key.queue == _FAILED else "sending" if self._is_leased(key, entry) else "waiting"
-        shown: Dict[str, object] = {"id": key.id, "state": state, "created_us": key.queued_us}
+        shown: dict[str, object] = {"id": key.id, "state": state, "created_us": key.queued_us}
         shown.update(attempts=entry.attempts, error=entry.error, size=entry.size)
         if entry.kind == m.DEFERRED:
             method, _, url = m.unpack(m.Call, item).describe().partition(" ")
@@ -206,7 +207,7 @@ class Outbox:
     def _is_leased(self, key: _Key, entry: _Entry) -> bool:
         return bool(entry.nonce) and not self._is_due(key)
 
-    def _find(self, identity: str) -> Optional[_Key]:
+    def _find(self, identity: str) -> _Key | None:
         key = self._records.find(identity, *_QUEUES)
         return _parse_key(key) if key else None
 

@@ -6,8 +6,8 @@ only asked first, so that replicas with and without it never differ.
 """
 
 import ctypes
+from collections.abc import Callable, Sequence
 from ctypes import c_char_p, c_int, c_size_t, c_ulonglong, c_void_p
-from typing import Callable, Sequence
 
 from exec_wrapper.adapters.errors import StartFailed
 

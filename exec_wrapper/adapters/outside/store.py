@@ -4,8 +4,8 @@ It is a file store, so it is replicated, dumped and rescued like any other. Only
 """
 
 import os
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Dict, Iterator, Mapping, Optional
 
 from exec_wrapper.protocol.description import OUTSIDE_STORE, Description, live_directories
 from exec_wrapper.stores.files.store import FileStore
@@ -25,11 +25,11 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
         super().__init__(OUTSIDE_STORE, self._directory, Path(description.state_directory, "shadow-" + OUTSIDE_STORE))
         self.version = 0
         """Changes whenever the records may have changed."""
-        self._known: Optional[Dict[str, Optional[bytes]]] = None
+        self._known: dict[str, bytes | None] | None = None
         """All keys, with the values that are cached."""
         self._was_written = False
 
-    def write(self, writes: Mapping[str, Optional[bytes]]) -> None:
+    def write(self, writes: Mapping[str, bytes | None]) -> None:
         """Set the values of keys, or delete those with None. The next `capture` reports this."""
         with self._reporting():
             for key, value in writes.items():
@@ -79,7 +79,7 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
         return len(self._values)
 
     @property
-    def _values(self) -> Dict[str, Optional[bytes]]:
+    def _values(self) -> dict[str, bytes | None]:
         if self._known is None:
             with self._reporting():
                 self._known = dict.fromkeys(os.listdir(self._directory))

@@ -3,7 +3,7 @@
 Such a *dialogue* yields whenever it needs more input, and returns when the connection is to be closed.
 """
 
-from typing import Generator, Optional
+from collections.abc import Generator
 
 Dialogue = Generator[None, None, None]
 
@@ -16,7 +16,7 @@ class Stream:
         self.has_ended = False
         self.output = bytearray()
 
-    def read_until(self, separator: Optional[bytes], bytes_max: int) -> Generator[None, None, Optional[bytes]]:
+    def read_until(self, separator: bytes | None, bytes_max: int) -> Generator[None, None, bytes | None]:
         """Consume the input up to and including `separator`, and return the part before it.
 
         Without a separator, read to the end. If that part exceeds `bytes_max`, discard it and return None.
@@ -32,7 +32,7 @@ class Stream:
         del self.input[:overlap]
         return data if skipped + end <= bytes_max else None
 
-    def read_exactly(self, size: int, bytes_max: int) -> Generator[None, None, Optional[bytes]]:
+    def read_exactly(self, size: int, bytes_max: int) -> Generator[None, None, bytes | None]:
         """Return the next `size` bytes. If these are more than `bytes_max`, skip them and return None."""
         is_kept = size <= bytes_max
         while len(self.input) < size:
@@ -42,7 +42,7 @@ class Stream:
         data = self._take(size)
         return data if is_kept else None
 
-    def _find(self, separator: Optional[bytes], start: int) -> int:
+    def _find(self, separator: bytes | None, start: int) -> int:
         if separator is None:
             return len(self.input) if self.has_ended else -1
         return self.input.find(separator, start)

@@ -45,7 +45,7 @@ _counts: Dict[str, int] = {}
 
 def follow_request() -> int:
     """Return the number of the current request, or 0. Reseed if it is new."""
-    global _seeded_request  # noqa: PLW0603 - one for the process
+    global _seeded_request
     request = call_shim(GET_REQUEST)
     if request and request != _seeded_request:
         with _lock:
@@ -149,7 +149,7 @@ class _ImportWatcher:
 
 def install() -> None:
     """Change the standard library, unless the process runs without the shim."""
-    global _seeded_request  # noqa: PLW0603 - one for the process
+    global _seeded_request
     try:
         _seeded_request = call_shim(GET_REQUEST)
     except ProcessLookupError:

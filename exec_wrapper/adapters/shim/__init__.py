@@ -16,10 +16,10 @@ import re
 import socket
 import struct
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint16, c_uint32, c_uint64
 from pathlib import Path
-from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple
 
 SOURCE = Path(__file__).with_name("shim.c")
 SUPERVISOR = "../supervisor/supervisor.c"
@@ -82,7 +82,7 @@ class _ForeignFile(ctypes.Structure):
 class _Ids(ctypes.Structure):
     _fields_ = (("count", c_uint32), ("ids", c_uint32 * _IDS_MAX))
 
-    def get(self) -> Optional[List[int]]:
+    def get(self) -> list[int] | None:
         """Return the sorted ids, or None if there were too many to list."""
         return sorted(self.ids[: self.count]) if self.count <= _IDS_MAX else None
 
@@ -205,7 +205,7 @@ _ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
 _SLEEPS = slice(_Page.sleeps.offset, _Page.sleeps.offset + _Page.sleeps.size)
 
 
-def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
+def compile_command(output: str, source: str = str(SOURCE)) -> list[str]:
     """Return the command that builds the shim."""
     return ["gcc", "-O2", "-shared", "-fPIC", "-fno-delete-null-pointer-checks", "-o", output, source, "-ldl"]
 
@@ -232,7 +232,7 @@ def library_for(program: str, library: str) -> str:
     return musl_library(library) if b"ld-musl-" in loader else library
 
 
-def _loader_place(head: bytes) -> Optional[Tuple[int, int]]:
+def _loader_place(head: bytes) -> tuple[int, int] | None:
     """Return the offset and the size of the loader's path in a 64-bit ELF file."""
     if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64:
         return None
@@ -270,7 +270,7 @@ class Shim:
         run_directory: Path,
         lane: int = 0,
         store_paths: Sequence[str] = (),
-        first: Optional["Shim"] = None,
+        first: "Shim | None" = None,
     ) -> None:
         """Create the page of a lane in `run_directory`. `store_paths` are the directories of the file stores."""
         self._library = library
@@ -278,7 +278,7 @@ class Shim:
         """The shim of lane 0; None in lane 0 itself."""
         self.fixes_addresses = False
         """Whether `preloaded` asks for `Description.fixed_addresses`."""
-        self.set_file_times: Callable[[Dict[Tuple[int, int, int], int]], None] = lambda _times: None
+        self.set_file_times: Callable[[dict[tuple[int, int, int], int]], None] = lambda _times: None
         """Called after a request that could not give some files the agreed time; see `FileStore.set_times`."""
         self.stamp_mapped_writes: Callable[[int], None] = lambda _time_s: None
         """Called after a request that may have written through a mapping; see `FileStore.stamp_mapped_writes`."""
@@ -296,7 +296,7 @@ class Shim:
         stores = b"".join(os.fsencode(path) + b"\0" for path in store_paths)[: _Page.stores.size - 2]
         self._memory[_Page.stores.offset : _Page.stores.offset + len(stores)] = stores
 
-    def preloaded(self, environment: Dict[str, str], is_database: bool = False) -> Dict[str, str]:
+    def preloaded(self, environment: dict[str, str], is_database: bool = False) -> dict[str, str]:
         """Return `environment` with the variables that load the shim and the hooks, and that fix hash orders."""
         added = {"SPARE_SHIM_PAGE": str(self._path), "PYTHONHASHSEED": "0"}
         for name, first, separator in (
@@ -305,7 +305,7 @@ class Shim:
             # Scripts run `node $NODE_OPTIONS`, where quotes would become part of the path.
             ("NODE_OPTIONS", ('--require="%s"' if " " in str(_HOOKS) else "--require=%s") % (_HOOKS / "node.cjs"), " "),
             ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
-            ("PERL5OPT", "-I%s -MSpareHook" % _HOOKS, " "),
+            ("PERL5OPT", f"-I{_HOOKS} -MSpareHook", " "),
             *([("JAVA_TOOL_OPTIONS", _JAVA_OPTIONS.read_text("ascii"), " ")] if _JAVA_OPTIONS.exists() else ()),
             # libm and Go round differently on a processor with fused multiply-add.
             ("GLIBC_TUNABLES", "glibc.cpu.hwcaps=-FMA,-FMA4", ":"),
@@ -352,12 +352,12 @@ class Shim:
     # ── supervisors ──
 
     @property
-    def settled_clocks(self) -> Tuple[str, int, int]:
+    def settled_clocks(self) -> tuple[str, int, int]:
         """Where the application's supervisor keeps its clocks."""
         return str(self._path), _Page.settled_monotonic_ns.offset, _Page.settled_wall_us.offset
 
     @property
-    def daemon_clocks(self) -> Tuple[str, int, int]:
+    def daemon_clocks(self) -> tuple[str, int, int]:
         """Where a daemon's supervisor keeps them. The databases follow that wall clock."""
         return str(self._path), _Page.daemon_monotonic_ns.offset, _Page.time_us.offset
 
@@ -373,7 +373,7 @@ class Shim:
 
     def has_sleeping_thread(self) -> bool:
         """Return whether a thread without a supervisor will continue the request's work after a sleep."""
-        return any(self._memory[_SLEEPS]) and any(os.path.exists("/proc/%d" % thread) for thread in self.sleeps())
+        return any(self._memory[_SLEEPS]) and any(os.path.exists(f"/proc/{thread}") for thread in self.sleeps())
 
     @property
     def time_us(self) -> int:
@@ -411,7 +411,7 @@ class Shim:
         """Have every process of a container list how it was started; see preload/parking.c."""
         self._page.lists_launches = True
 
-    def park(self, programs: Sequence[Tuple[int, int, bool]]) -> None:
+    def park(self, programs: Sequence[tuple[int, int, bool]]) -> None:
         """Keep programs from running. Each has the `digest`, `mark` and `detaches` of a `Lasting`."""
         self._page.parked[: 3 * len(programs)] = [number for program in programs for number in program]
 
@@ -432,11 +432,11 @@ class Shim:
         """Whether the last request has had such work. It may have woken older tasks, which no hook counts."""
         return bool(self._page.had_loop_work)
 
-    def asked_threads(self) -> List[int]:
+    def asked_threads(self) -> list[int]:
         """Return threads of the SQL databases that have got a message of the last request. Some may be missing."""
         return list(filter(None, self._page.asked_threads))
 
-    def threads_of_other_lanes(self) -> List[int]:
+    def threads_of_other_lanes(self) -> list[int]:
         """Return threads of the SQL databases that serve a connection of another lane. Some may be missing."""
         entries = (self._first or self)._page.database_threads[:]
         return [entry >> 8 for entry in entries if entry and entry & 0xFF != self._page.lane]  # (thread << 8) | lane
@@ -467,7 +467,7 @@ class Shim:
         self._page.time_us = timestamp_us
         return derived[32:]
 
-    def set_terminators(self, addresses: Sequence[Tuple[str, int]]) -> None:
+    def set_terminators(self, addresses: Sequence[tuple[str, int]]) -> None:
         """Name the TCP addresses at which the adapter takes mail and calls. A lane cannot connect to them."""
         packed = b"".join(port.to_bytes(2, "big") + socket.inet_aton(host) for host, port in addresses)
         ctypes.memmove(self._page.terminators, packed, min(len(packed), _Page.terminators.size))
@@ -488,7 +488,7 @@ class Shim:
             self._page.unknown_host = b""
         return found.decode(errors="replace")
 
-    def acceptors(self) -> List[int]:
+    def acceptors(self) -> list[int]:
         """Return the ids of the processes that have accepted a connection during the last request."""
         return _listed(self._page.acceptors, self._page.acceptor_count)
 
@@ -508,11 +508,11 @@ class Shim:
         """A number that changes with each message between a database and the service."""
         return int(self._page.database_messages + self._page.redis_messages)
 
-    def members(self) -> List[int]:
+    def members(self) -> list[int]:
         """Return the ids of the processes that have worked for the last request, and were there before it."""
         return _listed(self._page.members, self._page.member_count)
 
-    def writers(self) -> List[int]:
+    def writers(self) -> list[int]:
         """Return the ids of the processes that the last request has started, and that have written to a store."""
         return _listed(self._page.writers, self._page.writer_count)
 
@@ -535,7 +535,7 @@ class Shim:
         """See `PostgreSqlStore.command_count`."""
         return int(self._page.command_count)
 
-    def logged_writes(self, first: int) -> List[Tuple[Tuple[int, int], Tuple[int, int]]]:
+    def logged_writes(self, first: int) -> list[tuple[tuple[int, int], tuple[int, int]]]:
         """See `WriteLog`."""
         writes = []
         for number in range(first, min(self._page.write_count, first + LOGGED_WRITES_MAX)):
@@ -548,7 +548,7 @@ class Shim:
                 writes.append(((device, inode), (start, end)))
         return writes
 
-    def sleeps(self) -> Dict[int, float]:
+    def sleeps(self) -> dict[int, float]:
         """Return the threads that will continue the request's work, each with the `time.monotonic` of that moment."""
         return {
             sleep.thread: abs(sleep.due_ns) / 1e9
@@ -556,13 +556,13 @@ class Shim:
             if sleep.thread and (sleep.due_ns >= 0 or self.has_loop_work)
         }
 
-    def take_stray_writer(self) -> Optional[str]:
+    def take_stray_writer(self) -> str | None:
         """Return the process that has written to a store without a request since the last call, if there is one."""
         process_id = self._page.stray_pid
         if not process_id:
             return None
         self._page.stray_pid = 0
-        return "%s (pid %d)" % (self._page.stray_program.decode(errors="replace"), process_id)
+        return "{} (pid {})".format(self._page.stray_program.decode(errors="replace"), process_id)
 
     def hold_timers(self, is_held: bool) -> None:
         """Make threads that wake up by themselves sleep longer, or let them continue."""
@@ -641,8 +641,8 @@ class LanePage:
 
 
 def _page_path(run_directory: Path, lane: int) -> Path:
-    return run_directory / ("shim-page-%d" % lane if lane else "shim-page")
+    return run_directory / (f"shim-page-{lane}" if lane else "shim-page")
 
 
-def _listed(process_ids: Sequence[int], count: int) -> List[int]:
+def _listed(process_ids: Sequence[int], count: int) -> list[int]:
     return [process_id for process_id in process_ids[:count] if process_id > 0]

@@ -1,6 +1,6 @@
 """How to build what runs inside a container image: a shim for glibc 2.28 and later, one for musl, and `sendmail`."""
 
-from typing import Callable, Dict
+from collections.abc import Callable
 
 from exec_wrapper.adapters import supervisor
 from exec_wrapper.adapters.shim import STATIC_SENDMAIL, SUPERVISOR, _Page, musl_library, whole_source
@@ -33,7 +33,7 @@ musl-gcc -Os -s -static sendmail.c "$@" -o spare-sendmail -DLANE_OFFSET=%d -DWAS
 """
 
 
-def build_files(read: Callable[[str], bytes]) -> Dict[str, bytes]:
+def build_files(read: Callable[[str], bytes]) -> dict[str, bytes]:
     """Return `SCRIPT` and its sources, by name. `read` is as for `whole_source`."""
     script = _BUILD % (_Page.lane.offset, _Page.was_refused.offset)
     sources = {"shim.c": whole_source(read), "supervisor.c": whole_source(read, SUPERVISOR)}

@@ -10,9 +10,10 @@ import os
 import re
 import sys
 from binascii import a2b_base64
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Callable, Iterator, Optional, Sequence, cast
+from typing import TYPE_CHECKING, cast
 
 from exec_wrapper.adapters.http.runner import Runner
 from exec_wrapper.adapters.http.upkeep import Upkeep
@@ -85,7 +86,7 @@ class SqlAdapter:
         self.use_notice_sender, self.take_notices = upkeep.use_notice_sender, runner.take_notices
         self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX, checked.READ_PREFIX]
         self.lanes = max(_LANES_MIN, min(upkeep.lane_count, RUNNING_READS_MAX))
-        self._detach: Optional[Callable[[int], bool]] = None
+        self._detach: Callable[[int], bool] | None = None
         self._can_rebuild = True
         self._store = cast("SqlStore", self._state.stores["postgresql"])
         options = next(spec.options for spec in description.stores if spec.name == self._store.name)
@@ -144,7 +145,7 @@ class SqlAdapter:
         reply = http.canonical_reply(_UPGRADED, b"POST", context.timestamp_us, http.ERROR_REPLY_BYTES_MAX)
         return Outcome(reply, update)
 
-    def _try(self, request: Request, context: RequestContext) -> Optional[Outcome]:
+    def _try(self, request: Request, context: RequestContext) -> Outcome | None:
         """Execute an ordered request. If the server or a connection has failed, recover and return None."""
         try:
             self._engine.drop_outdated_connections()
@@ -260,7 +261,7 @@ class SqlAdapter:
         if self._store.ahead is None:
             self._engine.forget()
 
-    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """See `ConcurrentReader`."""
         decoded = self._decode(request)
         if decoded is None or decoded.must_be_ordered or self._store.ahead is not None:
@@ -346,14 +347,14 @@ class SqlAdapter:
             self._engine.close()
 
 
-def request_decoder(public_key: bytes) -> Callable[[bytes], Optional[Request]]:
+def request_decoder(public_key: bytes) -> Callable[[bytes], Request | None]:
     """Return a function that decodes a payload, or returns None unless it is signed, or checked for this key (N1).
 
     A replica has only the public key, so it cannot forge a request.
     """
     is_signed, key = signature_check([public_key.decode()]), bytes.fromhex(public_key.decode())
 
-    def decode(payload: bytes) -> Optional[Request]:
+    def decode(payload: bytes) -> Request | None:
         if checked.is_checked_for(key, payload):
             # The same proxy may pass on NFS calls, in which a client can put any bytes.
             is_sql = payload.startswith((requests.READ_PREFIX, requests.WRITE_PREFIX), checked.MARK_BYTES)

@@ -16,9 +16,10 @@ import socket
 import struct
 import time
 from collections import deque
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedTuple, Optional, Set, Tuple
+from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql.limits import Limits
@@ -80,32 +81,32 @@ class Backend:
 
     def __init__(self, lane: Lane, socket_directory: str, limits: Limits, revision: int) -> None:
         self.lane, self.limits, self.revision = lane, limits, revision
-        self.interruption: Optional[Exception] = None
+        self.interruption: Exception | None = None
         """Why the running step is being stopped."""
         self._interrupted_s, self._status, self._locks = 0.0, requests.IDLE, TransactionLocks()
         self.session = b""
         self.process_id = self.temporary_schema = 0
-        self.custom_settings: Set[str] = set()
+        self.custom_settings: set[str] = set()
         """Their names, which the shim sends in messages of its own."""
-        self._signatures: Dict[str, str] = {}
+        self._signatures: dict[str, str] = {}
         """By name: what each statement of PREPARE was when its client created it."""
         self.on_wait: Callable[[], None] = lambda: None
         self._directory = socket_directory
         self._socket = socket.socket(socket.AF_UNIX)
         self._context_file, self._context = -1, b""
         self._unsent, self._unread = bytearray(), bytearray()
-        self._awaited: Deque[Tuple[bytes, bool, bytes]] = deque()
+        self._awaited: deque[tuple[bytes, bool, bytes]] = deque()
         """Each message without a complete reply: its kind, whether the client gets the reply, and its SQL text."""
         self._result = Result(self.limits)
         self._is_synced = False
         self._is_skipping = False
         """After an error, the server ignores all messages until a Sync."""
-        self._parameters: Dict[bytes, bytes] = {}
-        self._defaults: Dict[str, str] = {}
-        self._portals: Dict[bytes, bytes] = {}
+        self._parameters: dict[bytes, bytes] = {}
+        self._defaults: dict[str, str] = {}
+        self._portals: dict[bytes, bytes] = {}
         self._parsed = self._description = self._parameter_types = b""
         self._statement_index = 0
-        self._unchanged: Set[int] = set()
+        self._unchanged: set[int] = set()
         """The hash of each `REPARSE` whose signature was checked since the last schema change."""
         self._may_have_redefined = False
         """The open transaction may have changed what names refer to, so `_unchanged` does not apply."""
@@ -120,7 +121,7 @@ class Backend:
             if defaults and self.revision > 1 and (options := roles.restoring_options(role, json.loads(defaults))):
                 parameters["options"] = options + parameters.get("options", "")
         if parameters["database"] != database:
-            raise SqlError("3D000", 'database "%s" does not exist; use "%s"' % (parameters["database"], database))
+            raise SqlError("3D000", 'database "{}" does not exist; use "{}"'.format(parameters["database"], database))
         if self.temporary_schema and self.temporary_schema not in temporary_schemas:
             raise SESSION_LOST()  # Its statements could otherwise reach permanent tables with the same names.
         self.lane.sql.temporary_schema = self.temporary_schema
@@ -130,11 +131,11 @@ class Backend:
         self.lane.sql.shared_bytes_max = self.limits.shared_bytes_max
         self.lane.sql.notification_bytes_max = self.limits.notification_bytes_max
         self.lane.sql.kept_plans_max = self.limits.kept_plans_max
-        self._socket.bind("\0spare-lane-%d-%s" % (self.lane.number, os.urandom(8).hex()))
+        self._socket.bind(f"\0spare-lane-{self.lane.number}-{os.urandom(8).hex()}")
         timeout = struct.pack("ll", 0, int(self.limits.poll_s * 1e6))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
         self._socket.connect(self._directory + "/.s.PGSQL.5432")
-        pairs = "".join("%s\0%s\0" % pair for pair in parameters.items()).encode(errors="surrogateescape")
+        pairs = "".join("{}\0{}\0".format(*pair) for pair in parameters.items()).encode(errors="surrogateescape")
         self._unsent += struct.pack(">IHH", len(pairs) + 9, 3, 0) + pairs + b"\0"
         self._awaited.append((ToServer.SYNC, False, b""))
         self._exchange()
@@ -145,7 +146,7 @@ class Backend:
             self.query(b"")  # The shim then reports the custom settings of the login, as it has on older connections.
         self.session = session
 
-    def reset(self, setup: List[Any]) -> List[Any]:
+    def reset(self, setup: list[Any]) -> list[Any]:
         """Between transactions, make the session equal to that of a new connection with these statements.
 
         Return the statements that restore it. They also leave a role that the login sets, unless they set another.
@@ -160,7 +161,7 @@ class Backend:
         self.forget_signatures()
         return setup
 
-    def _restore(self, setup: List[Any]) -> None:
+    def _restore(self, setup: list[Any]) -> None:
         """Run a setup. A PREPARE whose signature has changed gets a stand-in that fails, as in `install.sql`."""
         self._signatures, replacements = {}, []
         self.call("restore_session", [item[:2] if isinstance(item, list) else item for item in setup])
@@ -168,7 +169,7 @@ class Backend:
             found, self._signatures[name] = self._signatures.get(name, str(expected)), expected
             if found != expected:
                 reason = _CHANGED_INPUTS if found.split("/")[0] == expected.split("/")[0] else CHANGED_RESULT.text
-                quoted = '"%s"' % name.replace('"', '""')
+                quoted = '"{}"'.format(name.replace('"', '""'))
                 replacements += ["DEALLOCATE " + quoted, _STAND_IN % (quoted, reason, text.encode().hex())]
         if replacements:
             self.call("restore_session", replacements)
@@ -231,7 +232,7 @@ class Backend:
 
     def call(self, function: str, argument: Any, writes: bool = False) -> Any:
         """Call a function of `install.sql` between transactions. JSON in hexadecimal is valid in every encoding."""
-        statement = "SELECT pg_catalog.spare_%s('%s')" % (function, json.dumps(argument).encode().hex())
+        statement = f"SELECT pg_catalog.spare_{function}('{json.dumps(argument).encode().hex()}')"
         if writes:  # The session's default may be read-only.
             statement = "SET TRANSACTION READ WRITE;" + statement
         return json.loads(bytes.fromhex(self.query(statement.encode()).decode()))
@@ -245,20 +246,20 @@ class Backend:
         for kind, body in _in_own_portal(statement) if keeps_portal else [(ToServer.QUERY, statement + b"\0")]:
             self._send(kind, body, is_visible=False)
 
-    def take_sequence_values(self, oids: List[int]) -> Dict[str, int]:
+    def take_sequence_values(self, oids: list[int]) -> dict[str, int]:
         """Return the `currval` of sequences; see `install.sql`. This may be called within a transaction."""
         text = b"SELECT pg_catalog.spare_take_sequence_values('%s')" % json.dumps(oids).encode().hex().encode()
         found = self._ask([*_in_own_portal(text), (ToServer.SYNC, b"")])
         self.lane.sql.sequences.count = 0
         return dict(json.loads(bytes.fromhex(found.decode())))
 
-    def set_context(self, context: Optional[bytes]) -> None:
+    def set_context(self, context: bytes | None) -> None:
         """Give `spare_context` the body of a `CONTEXT`, if there is one."""
         if context is not None and context != self._context:
             os.pwrite(self._context_file, extras.context_text(context) + b"\n", 0)
             self._context = context
 
-    def _ask(self, messages: List[Tuple[bytes, bytes]]) -> bytes:
+    def _ask(self, messages: list[tuple[bytes, bytes]]) -> bytes:
         result = self.run(messages, Result(self.limits))
         replies = dict(wire.read_messages(result.output.pages()))
         if ToClient.ERROR in replies:
@@ -271,7 +272,7 @@ class Backend:
         self._send(ToServer.QUERY, b'FETCH ALL "%s"\0' % cursor.replace('"', '""').encode(), text=declaration)
         self._exchange()
 
-    def run(self, step: Iterable[Tuple[bytes, bytes]], result: Result) -> Result:
+    def run(self, step: Iterable[tuple[bytes, bytes]], result: Result) -> Result:
         """Execute the messages of a step, and return `result` with the replies."""
         self._result, result.revision, result.locks = result, self.revision, self._locks
         # The proxy has seen no reply to the failing step that it adds after an error of its own.
@@ -295,7 +296,7 @@ class Backend:
 
     @property
     def _context_path(self) -> Path:
-        return Path(self._directory, "context-%d" % self.process_id)
+        return Path(self._directory, f"context-{self.process_id}")
 
     # ── sending ──
 
@@ -460,7 +461,7 @@ class Backend:
             result.done_count += kind in _COMPLETIONS
 
 
-def _in_own_portal(statement: bytes) -> List[Tuple[bytes, bytes]]:
+def _in_own_portal(statement: bytes) -> list[tuple[bytes, bytes]]:
     """Unlike a Query, these messages leave the client's unnamed portal alone."""
     return [
         (ToServer.PARSE, b"\0%s\0\0\0" % statement),

@@ -6,7 +6,8 @@ preload/catalogs.c. It remembers that look in the server's process, so a mirror 
 
 import hashlib
 from collections import Counter
-from typing import Dict, Iterable, List, NamedTuple, Optional, Set, Tuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from exec_wrapper.adapters.sql.definitions import (
     REQUIRED,
@@ -36,7 +37,7 @@ class Difference(NamedTuple):
         return self.old == self.new
 
     @property
-    def rows(self) -> List[Tuple[str, str]]:
+    def rows(self) -> list[tuple[str, str]]:
         """Those that were removed or added."""
         return [*self.old.rows, *self.new.rows]
 
@@ -49,9 +50,9 @@ class CatalogMirror:
 
     def __init__(self, catalogs: Catalogs) -> None:
         self._catalogs = catalogs
-        self._entries: Dict[str, Dict[str, Entry]] = {}
+        self._entries: dict[str, dict[str, Entry]] = {}
         """By catalog and place."""
-        self._places: Dict[Tuple[str, str], List[str]] = {}
+        self._places: dict[tuple[str, str], list[str]] = {}
         self._rows: Rows = Counter()
         self._details: Counter[str] = Counter()
         """These two count what was added since `take`. What was removed counts as negative."""
@@ -75,7 +76,7 @@ class CatalogMirror:
             self._replace(REQUIRED, list(self._entries.get(REQUIRED, ())), self._catalogs.read_requirements())
         self._is_incomplete = False
 
-    def pending_rows(self) -> List[Tuple[str, str]]:
+    def pending_rows(self) -> list[tuple[str, str]]:
         """Return the rows that were removed or added since `take`."""
         return [row for row, count in self._rows.items() if count]
 
@@ -83,7 +84,7 @@ class CatalogMirror:
         """Return the rows that were added since `take`, or none if any row was also removed or rewritten."""
         return +self._rows if all(count > 0 for count in self._rows.values()) else Counter()
 
-    def pending_relations(self) -> Set[int]:
+    def pending_relations(self) -> set[int]:
         """Return the relations that were created since `take`."""
         return created(-self._rows, +self._rows)
 
@@ -99,16 +100,16 @@ class CatalogMirror:
         rows = Counter({row: len(places) for row, places in self._places.items()})
         return _definitions(rows, (detail for known in self._entries.values() for _, detail in known.values()))
 
-    def places(self, rows: Rows) -> Dict[str, List[str]]:
+    def places(self, rows: Rows) -> dict[str, list[str]]:
         """Return where rows are, by their catalogs."""
-        found: Dict[str, List[str]] = {}
+        found: dict[str, list[str]] = {}
         for row, count in rows.items():
             if len(places := self._places.get(row, [])) < count:
-                raise StoreError("the system catalog %s lacks a row that an update replaces" % row[0])
+                raise StoreError(f"the system catalog {row[0]} lacks a row that an update replaces")
             found.setdefault(row[0], []).extend(places[:count])
         return found
 
-    def _replace(self, name: str, places: List[str], found: Dict[str, Entry]) -> None:
+    def _replace(self, name: str, places: list[str], found: dict[str, Entry]) -> None:
         known = self._entries.setdefault(name, {})
         for place in filter(known.__contains__, places):
             row, detail = known.pop(place)
@@ -121,14 +122,14 @@ class CatalogMirror:
             self._places.setdefault((name, row), []).append(place)
         known.update(found)
 
-    def _count(self, row: Tuple[str, str], detail: Optional[str], step: int) -> None:
+    def _count(self, row: tuple[str, str], detail: str | None, step: int) -> None:
         self._rows[row] += step
         if detail:
             self._details[detail] += step
 
 
-def _definitions(rows: Rows, details: Iterable[Optional[str]]) -> Definitions:
-    files: Dict[str, Dict[int, int]] = {"table": {}, "index": {}}
+def _definitions(rows: Rows, details: Iterable[str | None]) -> Definitions:
+    files: dict[str, dict[int, int]] = {"table": {}, "index": {}}
     versions = set()
     for kind, oid, number, *xmin in map(str.split, filter(None, details)):
         if kind in files:

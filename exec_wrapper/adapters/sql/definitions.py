@@ -9,9 +9,10 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 
 import json
 from collections import Counter
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from itertools import groupby
-from typing import Any, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Optional, Protocol, Set, Tuple
+from typing import Any, NamedTuple, Protocol
 
 from exec_wrapper.stores.postgresql.locales import require_same_locale
 from exec_wrapper.stores.sql_servers import DEFAULT_LOCALE
@@ -19,11 +20,11 @@ from exec_wrapper.stores.store import StoreError
 
 FIRST_OID = 1_000_000_000
 """The objects of clients get ids from here on; see preload/sql.c."""
-Rows = Counter[Tuple[str, str]]
+Rows = Counter[tuple[str, str]]
 """Each row with the name of its catalog."""
-Entry = Tuple[str, Optional[str]]
+Entry = tuple[str, str | None]
 """A row and its *detail*, if any: a text such as `table OID FILE` for the other fields of `Definitions`."""
-Unbuilt = List[Tuple[int, int, str]]
+Unbuilt = list[tuple[int, int, str]]
 """Indexes that must be built before their tables are used: the OIDs of the table and the index, and its name."""
 LOCAL_COLUMNS = {
     "pg_class": {
@@ -40,7 +41,7 @@ LOCAL_COLUMNS = {
 """The columns that differ between replicas and are left out of a row, each with its value for a new row."""
 _CACHED_ROW_SIZE_MAX = 2000
 # Clients can also change the database (OID 5) and the schema `public` (OID 2200).
-_OF_CLIENTS = "({0} >= %d OR {0} IN (5, 2200))" % FIRST_OID
+_OF_CLIENTS = f"({{0}} >= {FIRST_OID} OR {{0}} IN (5, 2200))"
 _FILTERS = {
     "pg_depend": _OF_CLIENTS.format("objid"),
     "pg_shdepend": _OF_CLIENTS.format("objid"),
@@ -67,24 +68,25 @@ _PARSED = {
 # What the rows assume about an image. `initdb` numbers collations and some views, and may do so differently later.
 REQUIRED = "required"
 _LOCALE = "the locale "
-_REQUIREMENTS = """
+_REQUIREMENTS = f"""
     SELECT 'required', 'PostgreSQL ' || current_setting('server_version_num')::int / 10000
     UNION SELECT 'required', concat(pg_describe_object(refclassid, refobjid, 0), ' with the id ', refobjid)
-    FROM pg_depend WHERE objid >= {0} AND refobjid BETWEEN 12000 AND {0} - 1
-    UNION SELECT 'required', '{1}' || datcollate FROM pg_database WHERE oid = 5 AND datcollate <> '{2}'
-""".format(FIRST_OID, _LOCALE, DEFAULT_LOCALE)
-_FILES = "SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= %d AND relfilenode <> 0" % FIRST_OID
+    FROM pg_depend WHERE objid >= {FIRST_OID} AND refobjid BETWEEN 12000 AND {FIRST_OID} - 1
+    UNION SELECT 'required', '{_LOCALE}' || datcollate
+    FROM pg_database WHERE oid = 5 AND datcollate <> '{DEFAULT_LOCALE}'
+"""
+_FILES = f"SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= {FIRST_OID} AND relfilenode <> 0"
 _COMPUTED_INDEXES = """
     SELECT indexrelid, relfilenode FROM pg_index JOIN pg_class ON oid = indexrelid
     WHERE num_nonnulls(indexprs, indpred) > 0 AND relfilenode <> 0
 """
 # The store itself rewrites the rows of generated columns, and of some with a variable length. Changing the type of the
 # latter without a new file does not affect the text of their values.
-_VERSIONS = """
+_VERSIONS = f"""
     SELECT attrelid, attnum::oid, xmin::text FROM pg_attribute
-    WHERE attrelid >= {0} AND attnum > 0 AND attlen > 0 AND attgenerated = ''
+    WHERE attrelid >= {FIRST_OID} AND attnum > 0 AND attlen > 0 AND attgenerated = ''
     UNION ALL SELECT enumtypid, oid, xmin::text FROM pg_enum
-""".format(FIRST_OID)
+"""
 _DETAILS = {
     "pg_class": """CASE WHEN relkind <> 'i' THEN 'table ' ELSE (
         SELECT 'index ' FROM pg_index WHERE indexrelid = oid AND num_nonnulls(indexprs, indpred) > 0
@@ -120,9 +122,9 @@ class Definitions(NamedTuple):
     """The definitions at one moment."""
 
     rows: Rows
-    files: Dict[int, int]
+    files: dict[int, int]
     """The file of each table and sequence. It changes when the content is replaced, which no trigger reports."""
-    versions: FrozenSet[Tuple[int, int, str]] = frozenset()
+    versions: frozenset[tuple[int, int, str]] = frozenset()
     """(Table or enum, column or label, `xmin` of its catalog row). This also shows a change that was reversed."""
     index_files: Mapping[int, int] = {}
     """The file of each expression index and partial index. REINDEX replaces it, and may compute other entries."""
@@ -131,13 +133,13 @@ class Definitions(NamedTuple):
 class _Session(Protocol):
     """See `SqlSession`."""
 
-    def query(self, statement: str) -> List[Tuple[Any, ...]]: ...
+    def query(self, statement: str) -> list[tuple[Any, ...]]: ...
 
-    def look_up(self, statement: str, *arguments: Any) -> List[Tuple[Any, ...]]: ...
+    def look_up(self, statement: str, *arguments: Any) -> list[tuple[Any, ...]]: ...
 
-    def places(self, rows: Rows) -> Dict[str, List[str]]: ...
+    def places(self, rows: Rows) -> dict[str, list[str]]: ...
 
-    def affected(self, gone: Rows, new: Rows) -> Set[int]: ...
+    def affected(self, gone: Rows, new: Rows) -> set[int]: ...
 
 
 class Catalogs:
@@ -145,33 +147,34 @@ class Catalogs:
 
     def __init__(self, session: _Session) -> None:
         self._session = session
-        self.columns: Dict[str, List[str]] = {}
+        self.columns: dict[str, list[str]] = {}
         """The names of the values in the rows of each catalog."""
-        self._names: Dict[str, str] = {}
-        self._reads: Dict[str, str] = {}
-        self._statements: Dict[str, Tuple[str, str]] = {}  # The DELETE and the INSERT for each catalog.
+        self._names: dict[str, str] = {}
+        self._reads: dict[str, str] = {}
+        self._statements: dict[str, tuple[str, str]] = {}  # The DELETE and the INSERT for each catalog.
         selects = []
         for name, oid, listed in session.query(_COLUMNS):
             types, local = dict(listed), LOCAL_COLUMNS.get(name, {})
             shared = [column for column in types if column not in local]
             printed = [_PRINTED.get(types[column], "%s::text") % column for column in shared]
-            image = "to_json(ARRAY[%s])::text" % ",".join(printed)
+            image = "to_json(ARRAY[{}])::text".format(",".join(printed))
             image = image.replace("indisvalid", _IS_VALID)
             # IS TRUE keeps the planner from preferring an index to the places.
-            rows = "FROM %s WHERE (%s) IS TRUE" % (name, _FILTERS.get(name) or _OF_CLIENTS.format(shared[0]))
+            rows = f"FROM {name} WHERE ({_FILTERS.get(name) or _OF_CLIENTS.format(shared[0])}) IS TRUE"
             written = [*shared, *local]
             casts = [_PARSED.get(types[column], "%s::" + types[column]) for column in written]
-            values = [cast % ("(r->>%d)" % at) for at, cast in enumerate(casts)]
+            values = [cast % (f"(r->>{at})") for at, cast in enumerate(casts)]
             returned = ",".join(column + "::text" for column in (shared[0], *local))
-            selects.append("SELECT '%s', %s %s" % (name, image, rows))
+            selects.append(f"SELECT '{name}', {image} {rows}")
             self.columns[name], self._names[str(oid)] = shared, name
-            self._reads[name] = "SELECT ctid, %s, %s %s" % (image, _DETAILS.get(name, "NULL"), rows)
+            self._reads[name] = "SELECT ctid, {}, {} {}".format(image, _DETAILS.get(name, "NULL"), rows)
             self._statements[name] = (
-                "DELETE FROM %s WHERE ctid = ANY ($1::tid[]) RETURNING %s" % (name, returned),
-                "INSERT INTO %s (%s) SELECT %s FROM jsonb_array_elements($1) r RETURNING %s"
-                % (name, ",".join(written), ",".join(values), image),
+                f"DELETE FROM {name} WHERE ctid = ANY ($1::tid[]) RETURNING {returned}",
+                "INSERT INTO {} ({}) SELECT {} FROM jsonb_array_elements($1) r RETURNING {}".format(
+                    name, ",".join(written), ",".join(values), image
+                ),
             )
-        self._read_all = "(%s) UNION ALL %s" % (_REQUIREMENTS, " UNION ALL ".join(selects))
+        self._read_all = "({}) UNION ALL {}".format(_REQUIREMENTS, " UNION ALL ".join(selects))
 
     def read(self) -> Definitions:
         """Return the current definitions, without relying on an earlier read."""
@@ -180,25 +183,25 @@ class Catalogs:
         index_files = {row[0]: row[1] for row in self._session.query(_COMPUTED_INDEXES)}
         return Definitions(rows, files, frozenset(self._session.query(_VERSIONS)), index_files)
 
-    def changed_places(self) -> Dict[str, List[str]]:
+    def changed_places(self) -> dict[str, list[str]]:
         """Return the places in each catalog that have changed since the previous call."""
-        changed: Dict[str, List[str]] = {}
+        changed: dict[str, list[str]] = {}
         for word in self._session.query(_CHANGED_PLACES % " ".join(self._names))[0][0].split():
             oid, place = word.split(":")
             changed.setdefault(self._names[oid], []).append(place)
         return changed
 
-    def read_places(self, name: str, places: Optional[List[str]]) -> Dict[str, Entry]:
+    def read_places(self, name: str, places: list[str] | None) -> dict[str, Entry]:
         """Return the definitions at these places (`ctid`) of a catalog, or with None all of them."""
         session, read = self._session, self._reads[name]
         found = session.query(read) if places is None else session.look_up(read + " AND ctid = ANY ($1::tid[])", places)
         return {place: (row, detail) for place, row, detail in found}
 
-    def read_requirements(self) -> Dict[str, Entry]:
+    def read_requirements(self) -> dict[str, Entry]:
         """Like `read_places`, for what the definitions require of an image."""
         return {row: (row, None) for _, row in self._session.query(_REQUIREMENTS)}
 
-    def write(self, gone: Rows, new: Rows, emptied: List[int]) -> Unbuilt:
+    def write(self, gone: Rows, new: Rows, emptied: list[int]) -> Unbuilt:
         """Within a transaction, remove and add definitions, and give the `emptied` relations new files."""
         require_same_locale(_locale(new), _locale(gone))  # The new row of `pg_database` would replace it.
         if any(name == REQUIRED and row.startswith("PostgreSQL ") for name, row in new):
@@ -224,41 +227,41 @@ class Catalogs:
             rows = [row for _, row in group]
             complete = [row + local.get(row[0], initial) for row in map(json.loads, rows)]
             if [row for (row,) in look_up(self._statements[name][1], json.dumps(complete))] != rows:
-                raise StoreError("the system catalog %s differs from what was written to it" % name)
+                raise StoreError(f"the system catalog {name} differs from what was written to it")
 
 
-def values_of(row: str) -> Tuple[str, ...]:
+def values_of(row: str) -> tuple[str, ...]:
     """Parse a row. Each row of a change is examined several times, so the latest short ones are kept."""
     return _cached_values(row) if len(row) <= _CACHED_ROW_SIZE_MAX else tuple(json.loads(row))
 
 
 @lru_cache(256)
-def _cached_values(row: str) -> Tuple[str, ...]:
+def _cached_values(row: str) -> tuple[str, ...]:
     return tuple(json.loads(row))
 
 
-def may_be_requirement(row: Tuple[str, str]) -> bool:
+def may_be_requirement(row: tuple[str, str]) -> bool:
     """Return whether a row bears on `Catalogs.read_requirements`."""
     return row[0] == "pg_database" or (row[0] == "pg_depend" and 12000 <= int(values_of(row[1])[4]) < FIRST_OID)
 
 
-def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:
+def difference(first: Rows, second: Rows) -> set[tuple[str, str]]:
     """Return the rows that the two do not have equally often."""
     return {row for row, _ in first.items() ^ second.items()}
 
 
-def reshaped(rows: Iterable[Tuple[str, str]]) -> Set[int]:
+def reshaped(rows: Iterable[tuple[str, str]]) -> set[int]:
     """Return the relations whose columns or indexes these rows describe."""
     return {int(values_of(row)[name == "pg_index"]) for name, row in rows if name in ("pg_attribute", "pg_index")}
 
 
-def narrowed(old: Rows, new: Rows) -> Set[int]:
+def narrowed(old: Rows, new: Rows) -> set[int]:
     """Return the relations that have lost a column, whose type is then 0."""
     columns = (values_of(row) for name, row in new - old if name == "pg_attribute")
     return {int(column[0]) for column in columns if column[2] == "0"}
 
 
-def created(old: Rows, new: Rows) -> Set[int]:
+def created(old: Rows, new: Rows) -> set[int]:
     """Return the relations that only the new rows have."""
     return _relations(new) - _relations(old)
 
@@ -267,12 +270,12 @@ def require(found: Rows, wanted: Rows) -> None:
     """Raise `StoreError` unless the database has the wanted definitions."""
     for name, row in wanted - found:
         if name == REQUIRED:
-            raise StoreError("the state needs %s, which this image lacks; move the database with pg_dump" % row)
+            raise StoreError(f"the state needs {row}, which this image lacks; move the database with pg_dump")
     for name, _ in difference(found, wanted):
-        raise StoreError("the system catalog %s differs from what was written to it" % name)
+        raise StoreError(f"the system catalog {name} differs from what was written to it")
 
 
-def _relations(rows: Rows) -> Set[int]:
+def _relations(rows: Rows) -> set[int]:
     return {int(values_of(row)[0]) for name, row in rows if name == "pg_class"}
 
 

@@ -5,7 +5,7 @@ and the types of its columns, and a row type contains its table. A catalog that 
 """
 
 from collections import Counter
-from typing import Dict, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+from collections.abc import Iterable, Iterator, Mapping
 
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, REQUIRED, Rows, values_of
 
@@ -48,16 +48,16 @@ _OF_INDEXES = ("pg_attribute", "pg_class", "pg_depend", "pg_index")
 class Dependents:
     """Knows which objects contain which. `columns` has the names of the values in the rows of each catalog."""
 
-    def __init__(self, columns: Mapping[str, List[str]]) -> None:
+    def __init__(self, columns: Mapping[str, list[str]]) -> None:
         self._columns = columns
-        self._wholes: Dict[int, Counter[int]] = {}  # For each object, the objects that contain it.
+        self._wholes: dict[int, Counter[int]] = {}  # For each object, the objects that contain it.
 
-    def described(self, rows: Iterable[Tuple[str, str]]) -> Set[int]:
+    def described(self, rows: Iterable[tuple[str, str]]) -> set[int]:
         """Return the OIDs of the clients' objects that rows describe. They include all such relations."""
         found = {int(row[column]) for name, row in self._parsed(rows, _DESCRIBED) for column in _DESCRIBED[name]}
         return {oid for oid in found if oid >= FIRST_OID}
 
-    def affected(self, gone: Rows, new: Rows) -> Optional[Set[int]]:
+    def affected(self, gone: Rows, new: Rows) -> set[int] | None:
         """Before `record`, return the OIDs of the objects that a change affects, or None if it may affect all."""
         rows = [*gone, *new]
         names = {name for name, _ in rows} - _WITHOUT_EFFECT
@@ -74,7 +74,7 @@ class Dependents:
             waiting += wholes
         return found - {_FUNCTIONS, _DOMAIN_CONSTRAINTS}
 
-    def outdated(self, gone: Rows, new: Rows) -> Optional[Set[int]]:
+    def outdated(self, gone: Rows, new: Rows) -> set[int] | None:
         """Like `affected`. The store need not know of a new B-tree on columns that enforces nothing."""
         return set() if not gone and self.are_plain_indexes(new) else self.affected(gone, new)
 
@@ -103,7 +103,7 @@ class Dependents:
         after = {row["oid"]: row["nspname"] for _, row in self._parsed(new, ["pg_namespace"])}
         return any(before[oid] != after[oid] for oid in before.keys() & after.keys())
 
-    def _links(self, rows: Rows) -> Iterator[Tuple[int, int]]:
+    def _links(self, rows: Rows) -> Iterator[tuple[int, int]]:
         """Yield (part, whole) for each containment that the rows define."""
         for name, row in self._parsed(rows, [*_CONTAINED, "pg_class", "pg_statistic_ext"]):
             for part, whole in _CONTAINED.get(name, ()):
@@ -115,13 +115,13 @@ class Dependents:
                 caller = int(row[_DESCRIBED[name][0]])
                 yield from ((_FUNCTIONS, caller), (_DOMAIN_CONSTRAINTS, caller))
 
-    def _parsed(self, rows: Iterable[Tuple[str, str]], names: Iterable[str]) -> Iterator[Tuple[str, Dict[str, str]]]:
+    def _parsed(self, rows: Iterable[tuple[str, str]], names: Iterable[str]) -> Iterator[tuple[str, dict[str, str]]]:
         for name, row in rows:
             if name in names:
                 yield name, dict(zip(self._columns[name], values_of(row)))  # noqa: B905 - needs 3.10
 
 
-def _is_special_index(row: Dict[str, str]) -> bool:
+def _is_special_index(row: dict[str, str]) -> bool:
     if row.get("indexprs") or row.get("indpred") or row.get("indisvalid") == "false":
         return True
     return "true" in map(row.get, ("indisunique", "indisexclusion"))

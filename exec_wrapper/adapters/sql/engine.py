@@ -12,8 +12,9 @@ import json
 import threading
 import time
 from collections import deque
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Deque, Dict, Iterator, List, Optional, Tuple
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.shim import SqlFields
 from exec_wrapper.adapters.sql import sequences
@@ -47,10 +48,10 @@ class Engine:
         self._writers = Writers(store, self._pool, self._readers, self._watch, self._timeout_s)
         self._writing_lock = threading.Lock()
         """Guards the writers, and the transaction with the turn. Only one of the two has connections."""
-        self._open: Optional[Transaction] = None
-        self._latest: Optional[Tuple[Request, Result]] = None
+        self._open: Transaction | None = None
+        self._latest: tuple[Request, Result] | None = None
         """For further pages, and for a request that is repeated in the log."""
-        self._canceled: Deque[bytes] = deque()
+        self._canceled: deque[bytes] = deque()
 
     def cancel(self, attempt: bytes) -> None:
         """End the running step of an attempt."""
@@ -178,7 +179,7 @@ class Engine:
         finally:
             self._writing_lock.release()
 
-    def _watch(self, attempt: bytes, on_check: Optional[Watch] = None) -> Watch:
+    def _watch(self, attempt: bytes, on_check: Watch | None = None) -> Watch:
         """Return the check that ends a running step after a cancellation or the timeout, and calls `on_check`."""
         checked_s = time.monotonic()
         deadline_s = checked_s + self._timeout_s
@@ -295,7 +296,7 @@ class Engine:
             raise Repeat(requests.NEEDS_ALL)
         used = sequences.used_by(backend, store)
 
-        def take(_moved: List[int]) -> Dict[str, int]:
+        def take(_moved: list[int]) -> dict[str, int]:
             oids = sequences.used_by(backend, store)
             return backend.take_sequence_values(oids) if oids else {}
 

@@ -1,9 +1,10 @@
 """The connections on which a replica executes the steps of clients."""
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Callable, List
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.shim import READ_ONLY, LanePage, Shim, SqlFields
 from exec_wrapper.adapters.sql.backend import Backend, Lane
@@ -27,7 +28,7 @@ class Pool:
             Lane(number, Shim(description.shim_path, directory, number), LanePage(directory, number).sql)
             for number in range(1, CLIENT_CONNECTIONS_MAX + 1)
         ]
-        self._idle: List[Backend] = []
+        self._idle: list[Backend] = []
         self._lock = threading.RLock()
         self._version, self._connection_version = store.schema.version, store.schema.connection_version
 

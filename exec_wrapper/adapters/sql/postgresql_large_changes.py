@@ -5,8 +5,8 @@ update empties that relation and has all of its rows. A *narrowed* table contain
 """
 
 from collections import Counter
+from collections.abc import Iterator
 from itertools import chain
-from typing import Dict, Iterator, List, Set, Tuple
 
 from exec_wrapper.adapters.sql import definitions
 from exec_wrapper.adapters.sql.catalog_mirror import Difference
@@ -33,7 +33,7 @@ class LargeChanges:
     def __init__(self, connection: Connection[SqlSession], rows: SqlRowCapture, schema: Schema) -> None:
         self._connection, self._rows, self._schema = connection, rows, schema
 
-    def unsorted_views(self, difference: Difference, orders: Dict[int, ViewOrder]) -> Iterator[str]:
+    def unsorted_views(self, difference: Difference, orders: dict[int, ViewOrder]) -> Iterator[str]:
         """Yield the sorted views whose stored order may differ between replicas. `orders` are the earlier ones."""
         session = self._session
         logged = session.logged_tables() if session.view_orders else {}  # by REFRESH CONCURRENTLY
@@ -49,11 +49,11 @@ class LargeChanges:
     def capture(
         self,
         difference: Difference,
-        sequences: Dict[str, str],
-        moved: List[str],
-        unwatched: Set[int],
-        unsorted: List[str],
-    ) -> Tuple[Spool, bool]:
+        sequences: dict[str, str],
+        moved: list[str],
+        unwatched: set[int],
+        unsorted: list[str],
+    ) -> tuple[Spool, bool]:
         """Return the update, and whether it has all that `undo` needs.
 
         `sequences` are the earlier values, and `moved` those sequences that the update must set. `unwatched` are the
@@ -103,7 +103,7 @@ class LargeChanges:
             session.query("TRUNCATE spare_capture.changed_rows")
         return update, has_kept_content and not reindexed and not copied
 
-    def undo(self, update: Spool, difference: Difference, sequences: Dict[str, str]) -> bool:
+    def undo(self, update: Spool, difference: Difference, sequences: dict[str, str]) -> bool:
         """Take back the latest update. Return False, and change nothing, if a rebuild is cheaper."""
         old, new = difference
         with self._connection.errors():
@@ -123,7 +123,7 @@ class LargeChanges:
             self._schema.note_own_rebuilds()
         return True
 
-    def _undo_from_log(self, difference: Difference, sequences: Dict[str, str]) -> None:
+    def _undo_from_log(self, difference: Difference, sequences: dict[str, str]) -> None:
         session, (old, new), logged = self._session, difference, self._session.logged_tables()
         for name, table in session.tables.items():
             for is_new in (True, False) if table.oid in logged else ():
@@ -131,7 +131,7 @@ class LargeChanges:
                     self._rows.take_back((name, [], batch) if is_new else (name, batch, []) for batch in batches(rows))
         self._schema.replace(chain(definition_records(new.rows, old.rows, []), sequence_records(sequences)))
 
-    def _unlogged_relations(self, difference: Difference, unwatched: Set[int], logged: Logged) -> Set[int]:
+    def _unlogged_relations(self, difference: Difference, unwatched: set[int], logged: Logged) -> set[int]:
         """Return the tables and sequences whose change the log does not describe."""
         session, changed = self._session, difference.rows
         found = set(difference.new.files).union(*map(session.files, session.names_of(unwatched)))
@@ -144,7 +144,7 @@ class LargeChanges:
         return found
 
     def _records(
-        self, difference: Difference, moved: List[str], emptied: Set[int], logged: Logged, unsorted: List[str]
+        self, difference: Difference, moved: list[str], emptied: set[int], logged: Logged, unsorted: list[str]
     ) -> Iterator[bytes]:
         session = self._session
         yield from definition_records(difference.old.rows, difference.new.rows, emptied)

@@ -1,6 +1,6 @@
 """Captures what the transactions of SQL clients do to rows and sequences."""
 
-from typing import Callable, Dict, Iterable, List, Optional, Tuple
+from collections.abc import Callable, Iterable
 
 from exec_wrapper.adapters.sql.postgresql_session import Log, SqlSession
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
@@ -18,7 +18,7 @@ class SqlRowCapture(RowCapture[SqlSession]):
     Its net effect then does not show which row has become which."""
 
     def logged_change(
-        self, log: Log, before: Dict[str, str], moved: List[str], before_undo: Callable[[], None]
+        self, log: Log, before: dict[str, str], moved: list[str], before_undo: Callable[[], None]
     ) -> Change:
         """Check and return the change of the logged rows, and of the sequences that have `moved` since `before`."""
         effects = [(name, *net_effect(*rows)) for name, rows in sorted(log.items())]
@@ -33,19 +33,19 @@ class SqlRowCapture(RowCapture[SqlSession]):
         backward += sequence_records({name: before[name] for name in moved})
         return Change(pack_fields(forward), pack_fields(backward))
 
-    def change_records(self, effects: Iterable[Effect]) -> Tuple[List[bytes], List[bytes]]:
+    def change_records(self, effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
         listed = list(effects)
         for name, gone, new in listed:
             self._session.count_changes(name, len(gone) + len(new))
         return super().change_records(listed)
 
-    def require_copyable(self, name: str, rows: List[bytes]) -> None:
+    def require_copyable(self, name: str, rows: list[bytes]) -> None:
         self._session.require_small(max(map(len, rows), default=0))
         super().require_copyable(name, rows)
 
     def return_cached_values(
-        self, take: Callable[[List[int]], Dict[str, int]], names: Optional[List[str]]
-    ) -> Dict[str, int]:
+        self, take: Callable[[list[int]], dict[str, int]], names: list[str] | None
+    ) -> dict[str, int]:
         """Set sequences back to the last value that was really used; see `SqlStore.return_cached_values`."""
         session = self._session
         with self._connection.errors():
@@ -53,10 +53,10 @@ class SqlRowCapture(RowCapture[SqlSession]):
             used = take([session.catalog.sequences[name].oid for name, _ in moved]) if moved else {}
             for name, value in moved:
                 if value.endswith(",true") and (last := used.get(str(session.catalog.sequences[name].oid))) is not None:
-                    session.set_sequence(name, "%d,true" % last)
+                    session.set_sequence(name, f"{last},true")
         return used
 
-    def repeat(self, updates: List[bytes], is_backward: bool, is_beside_locks: bool) -> None:
+    def repeat(self, updates: list[bytes], is_backward: bool, is_beside_locks: bool) -> None:
         """Write the net effect that updates have on rows, or its reverse, in one transaction. Sequences stay."""
         session = self._session
         records = [unpack_fields(record) for update in updates for record in unpack_fields(update)]
@@ -65,10 +65,10 @@ class SqlRowCapture(RowCapture[SqlSession]):
             self.apply(super().change_records(effects)[0])
             return
         with self._connection.errors(), session.transaction(), session.suspended(name for name, *_ in effects):
-            session.query("SET LOCAL lock_timeout = %d" % max(1, 1000 * session.limits.redo_wait_s))
+            session.query(f"SET LOCAL lock_timeout = {max(1, int(1000 * session.limits.redo_wait_s))}")
             for name, gone, new in sorted(effects, key=lambda effect: session.tables[effect[0]].calls_functions):
                 if self._untraceable(name, records, is_merged=len(updates) > 1):
-                    raise StoreError("an update may have changed a locked row of table %s" % name)
+                    raise StoreError(f"an update may have changed a locked row of table {name}")
                 is_whole = len(updates) == 1 and [b"rows", name.encode()] not in records
                 session.replace_beside_locks(name, gone, new, is_whole)
                 self._connection.history.add(session.tables[name].oid, False, gone)
@@ -82,7 +82,7 @@ class SqlRowCapture(RowCapture[SqlSession]):
                 if places := self._untraceable(name, records, is_merged=False):
                     self._session.await_rows(name, places)
 
-    def _untraceable(self, name: str, records: List[List[bytes]], is_merged: bool) -> List[str]:
+    def _untraceable(self, name: str, records: list[list[bytes]], is_merged: bool) -> list[str]:
         """In a table without a key, return the `ctid` of each locked row whose fate the net effect does not show."""
         if self._session.tables[name].lookup:
             return []
@@ -98,7 +98,7 @@ class SqlRowCapture(RowCapture[SqlSession]):
                 self._session.set_sequence(name, self.sequences[name])
 
 
-def merge_updates(records: List[List[bytes]]) -> bytes:
+def merge_updates(records: list[list[bytes]]) -> bytes:
     """Return the net effect of consecutive updates of rows and sequences."""
     merged = [*{record[1]: pack_fields(record) for record in records if record[0] == b"sequence"}.values()]
     for name, gone, new in _net_effects(records):
@@ -106,8 +106,8 @@ def merge_updates(records: List[List[bytes]]) -> bytes:
     return pack_fields(merged)
 
 
-def _net_effects(records: List[List[bytes]]) -> List[Effect]:
-    tables: Dict[bytes, Tuple[List[bytes], List[bytes]]] = {}
+def _net_effects(records: list[list[bytes]]) -> list[Effect]:
+    tables: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
     for kind, name, *rows in records:
         if kind != b"sequence":
             tables.setdefault(name, ([], []))[kind == b"rows"].extend(rows)

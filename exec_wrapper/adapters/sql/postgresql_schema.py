@@ -12,10 +12,11 @@ A *definition* is a row of a system catalog. The records that `Schema.replace` a
 
 import re
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import chain, groupby
 from pathlib import Path
-from typing import Any, Callable, Dict, FrozenSet, Iterable, Iterator, List, Mapping, Set, Tuple
+from typing import Any
 
 from exec_wrapper.adapters.shim import LanePage, SqlFields
 from exec_wrapper.adapters.sql import definitions
@@ -47,7 +48,7 @@ _CATALOGS_OF_RELATIONS = (
     *("pg_sequence", "pg_shdepend", "pg_trigger", "pg_type"),
 )
 """An open connection notices changes of these, except in prepared statements and in what PL/pgSQL has compiled."""
-_ANY_PROCEDURE = "SELECT 1 FROM pg_proc WHERE oid >= %d AND prolang > 14 LIMIT 1" % FIRST_OID  # Neither C nor SQL.
+_ANY_PROCEDURE = f"SELECT 1 FROM pg_proc WHERE oid >= {FIRST_OID} AND prolang > 14 LIMIT 1"  # Neither C nor SQL.
 
 _OF_ALL_SEQUENCES = re.compile(rb"pg_sequence(?:s|_last_value)\b", re.IGNORECASE)
 
@@ -60,12 +61,12 @@ class Outline:
         self.version = version
 
     @cached_property
-    def sequences(self) -> Dict[int, str]:
+    def sequences(self) -> dict[int, str]:
         """The names of the clients' sequences, by their OIDs."""
         sequences = self._connection.session.catalog.sequences
         return {sequence.oid: name for name, sequence in sequences.items() if sequence.oid >= FIRST_OID}
 
-    def named_sequences(self, text: bytes) -> List[int]:
+    def named_sequences(self, text: bytes) -> list[int]:
         """Return the sequences that SQL text may name."""
         words = self._sequences_by_word
         return [oid for word in words.keys() & WORD.findall(text.lower()) for oid in words[word]] if words else []
@@ -75,14 +76,14 @@ class Outline:
         return bool(self.sequences and (self.named_sequences(text) or _OF_ALL_SEQUENCES.search(text)))
 
     @cached_property
-    def _sequences_by_word(self) -> Dict[bytes, List[int]]:
-        found: Dict[bytes, List[int]] = {}
+    def _sequences_by_word(self) -> dict[bytes, list[int]]:
+        found: dict[bytes, list[int]] = {}
         for oid, name in self.sequences.items():
             found.setdefault(b"".join(WORD.findall(name.encode().lower())[-1:]), []).append(oid)
         return found
 
     @cached_property
-    def unshared_tables(self) -> List[int]:
+    def unshared_tables(self) -> list[int]:
         """Those whose writers need the turn (C6)."""
         tables = self._connection.session.tables.values()
         keyless = [table.oid for table in tables if table.is_referenced and not table.lookup]
@@ -93,7 +94,7 @@ class Outline:
         """Whether a COMMIT may execute statements."""
         return bool(self._select("SELECT oid FROM pg_trigger WHERE tgdeferrable LIMIT 1"))
 
-    def _select(self, query: str) -> List[int]:
+    def _select(self, query: str) -> list[int]:
         with self._connection.errors():
             return [oid for (oid,) in self._connection.session.query(query)]
 
@@ -113,9 +114,9 @@ class Schema:
         self.connection_version = 0
         """Counts those changes after which a connection may answer differently from a new one."""
         self._has_procedures = False
-        self.local_columns: FrozenSet[int] = frozenset()
+        self.local_columns: frozenset[int] = frozenset()
         """The columns that describe one replica's files, each as `table OID << 16 | column number`."""
-        self.temporary_schemas: List[int] = []
+        self.temporary_schemas: list[int] = []
         self._page = SqlFields()
 
     # ── reading ──
@@ -147,14 +148,14 @@ class Schema:
         self._session.mirror.refresh()
         return self._follow(self._session.mirror.take())
 
-    def read_change(self) -> Tuple[Difference, Set[int]]:
+    def read_change(self) -> tuple[Difference, set[int]]:
         """After a client's change, normalize and read the definitions.
 
         Return the difference, and the tables whose changed rows may be missing from the capture's log.
         """
         session = self._session
         session.mirror.refresh()
-        unwatched: Set[int] = set()
+        unwatched: set[int] = set()
         added = session.mirror.pending_additions()
         adds_only_plain_indexes = added and session.dependents.are_plain_indexes(added)
         if not adds_only_plain_indexes:  # Those change no trigger and no hint.
@@ -201,7 +202,7 @@ class Schema:
         self._page.revision = self._staging.revision
         self._page.command_uses = 0
 
-    def take_uses(self) -> List[int]:
+    def take_uses(self) -> list[int]:
         """Return those of `SUBJECTS` that a management command has used."""
         bits, self._page.command_uses = self._page.command_uses, 0
         return [subject for subject in SUBJECTS if bits >> subject & 1]
@@ -282,7 +283,7 @@ class Schema:
         definitions.require(difference.old.rows, removed)
         self._follow(difference)
 
-    def _tables_to_suspend(self, records: Iterable[bytes], rebuilt: List[int]) -> Iterable[str]:
+    def _tables_to_suspend(self, records: Iterable[bytes], rebuilt: list[int]) -> Iterable[str]:
         """Return the tables that are written or rebuilt, or else all tables.
 
         All are needed for a stream, which may write any table, and for an index whose function may read any.
@@ -302,7 +303,7 @@ class Schema:
                 words_after_schema = WORD.findall(name.encode().lower())[1:]
                 if table.oid < FIRST_OID or not words.issuperset(words_after_schema):
                     continue
-                size = self._session.query("SELECT real_pg_table_size(%d)" % table.oid)[0][0]
+                size = self._session.query(f"SELECT real_pg_table_size({table.oid})")[0][0]
                 if size <= self._session.limits.reordered_bytes_max:
                     with spooled(row_records(b"rows", name, self._session.read_rows(name))) as rows:
                         emptying = emptying_records(self._session.files(name))
@@ -311,18 +312,18 @@ class Schema:
             if any(word.startswith((b"pg_", b"information_schema")) for word in words):
                 self._session.reorder_catalogs([*{name for name, _ in self._session.mirror.whole().rows}])
 
-    def refill(self, unbuilt: Dict[str, List[int]]) -> None:
+    def refill(self, unbuilt: dict[str, list[int]]) -> None:
         """Move the rows of suspended tables to new files with `Session.insert`, which tolerates more than REINDEX.
 
         `unbuilt` has each table with those of its indexes that have no file.
         """
         self._rewrite(list(unbuilt), lambda name: self._session.read_unindexed(name, unbuilt[name]))
 
-    def sort_views(self, names: List[str]) -> None:
+    def sort_views(self, names: list[str]) -> None:
         """Rewrite suspended materialized views in their order."""
         self._rewrite(names, self._session.fetch_sorted)
 
-    def _restore_view_orders(self, written: Set[str], refilled: Set[str], emptied: List[int]) -> None:
+    def _restore_view_orders(self, written: set[str], refilled: set[str], emptied: list[int]) -> None:
         """Give sorted views the row order that a snapshot would give them.
 
         Only an update of release 0.3.0 writes single rows of such a view.
@@ -336,7 +337,7 @@ class Schema:
             elif order and name in written and oid not in emptied:
                 self._rewrite([name], session.fetch_canonical)
 
-    def _rewrite(self, names: List[str], read: Callable[[str], Iterator[bytes]]) -> None:
+    def _rewrite(self, names: list[str], read: Callable[[str], Iterator[bytes]]) -> None:
         """Give suspended tables new files, with the rows that `read` yields for each."""
         session = self._session
         files = [oid for name in names for oid in session.files(name)]
@@ -359,7 +360,7 @@ def definition_records(old: Rows, new: Rows, emptied: Iterable[int]) -> Iterator
     yield pack_fields([b"empty", b"files", *(b"%d" % oid for oid in sorted(emptied))])
 
 
-def merge_additions(records: List[List[bytes]]) -> bytes:
+def merge_additions(records: list[list[bytes]]) -> bytes:
     """Merge the records of several updates into one update. None of them may remove a definition or have rows.
 
     That is safe because every name keeps its meaning throughout them, and an emptied table stays empty.
@@ -375,7 +376,7 @@ def emptying_records(emptied: Iterable[int]) -> Iterator[bytes]:
     return definition_records(Counter(), Counter(), emptied)
 
 
-def _read_definition_records(records: Iterator[List[bytes]], present: Rows) -> Tuple[Rows, Rows, List[int]]:
+def _read_definition_records(records: Iterator[list[bytes]], present: Rows) -> tuple[Rows, Rows, list[int]]:
     """Consume the records up to `empty`. Return the definitions to remove, those to add, and the relations to empty.
 
     Those in `present` are removed too, unless a record defines them.

@@ -8,8 +8,9 @@ The *log* is the table `changed_rows`, in which triggers record removed and adde
 
 import hashlib
 from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Callable, Collection, Container, Dict, FrozenSet, Iterable, Iterator, List, Optional, Set, Tuple
+from typing import Any
 
 import psycopg2
 
@@ -24,16 +25,16 @@ from exec_wrapper.stores.postgresql.session import COPY_FUNCTIONS, Session, is_o
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
-Log = Dict[str, Tuple[List[bytes], List[bytes]]]
+Log = dict[str, tuple[list[bytes], list[bytes]]]
 """The removed and the added rows of each table."""
-Logged = Dict[int, Tuple[Optional[int], bool]]
+Logged = dict[int, tuple[int | None, bool]]
 """The tables in the log, each with its TOAST table (None if dropped) and whether other objects affect its text."""
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
 _VACUUM_SHARE = 0.2
 """As `autovacuum_vacuum_scale_factor`."""
 # See `sequence_value` in preload/catalogs.c.
 _SEQUENCE_VALUES = "SELECT ARRAY(SELECT pg_tablespace_location(unnest($1::oid[])))"
-_ALL_RELATIONS = "SELECT oid FROM pg_class WHERE oid >= %d" % FIRST_OID
+_ALL_RELATIONS = f"SELECT oid FROM pg_class WHERE oid >= {FIRST_OID}"
 # Only a table takes rows, and some triggers and rules fire even on a replica.
 _RELATIONS = """
     SELECT oid, oid::regclass::text, relkind, relispopulated,
@@ -65,13 +66,13 @@ _NULL_PREDICATE = (
 # The text of these types is a name that can become ambiguous or unknown. They may be at any depth of a column's type.
 _NAMING_TABLES = """
     SELECT oid FROM pg_class WHERE oid = ANY ($1::oid[]) AND EXISTS (
-        %s SELECT FROM parts WHERE type = ANY ('{regproc, regprocedure, regoper, regcollation, aclitem}'::regtype[]))
-""" % PARTS.format("reltype")
+        {} SELECT FROM parts WHERE type = ANY ('{{regproc, regprocedure, regoper, regcollation, aclitem}}'::regtype[]))
+""".format(PARTS.format("reltype"))
 _USERS_OF_TYPES = """
     SELECT coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = attrelid), attrelid) FROM pg_attribute
     WHERE attrelid = ANY ($1::oid[]) AND atttypid >= 16384 AND EXISTS (
-        %s SELECT FROM parts WHERE (SELECT typrelid FROM pg_type WHERE oid = type) = ANY ($2::oid[]))
-""" % PARTS.format("atttypid")
+        {} SELECT FROM parts WHERE (SELECT typrelid FROM pg_type WHERE oid = type) = ANY ($2::oid[]))
+""".format(PARTS.format("atttypid"))
 _UNWATCHED_TABLES = """
     SELECT oid FROM pg_class c WHERE oid = ANY ($1::oid[]) AND relkind IN ('r', 'm')
     AND NOT (relhastriggers AND EXISTS (SELECT FROM pg_trigger
@@ -139,14 +140,14 @@ _FILLED_VIEWS = """
 """
 _DIRECTIONS = "SELECT oid, CASE oprname WHEN '<' THEN 'ASC' ELSE 'DESC' END FROM pg_operator WHERE oprname ~ '^[<>]$'"
 _TIES = """left({0}, 256) COLLATE "C", sha256(convert_to({0}, 'UTF8'))"""
-_REFERENCES = """
+_REFERENCES = f"""
     SELECT relname, used FROM pg_class JOIN (
-        SELECT ev_class, pg_get_ruledef(oid) FROM pg_rewrite WHERE oid >= {0}
+        SELECT ev_class, pg_get_ruledef(oid) FROM pg_rewrite WHERE oid >= {FIRST_OID}
         UNION ALL SELECT inhparent, inhrelid::regclass::text FROM pg_inherits
         UNION ALL SELECT tgrelid, tgfoid::regproc::text FROM pg_trigger WHERE NOT tgisinternal
     ) uses (oid, used) USING (oid)
-    UNION ALL SELECT proname, concat(prosrc, pg_get_function_sqlbody(oid)) FROM pg_proc WHERE oid >= {0}
-""".format(FIRST_OID)
+    UNION ALL SELECT proname, concat(prosrc, pg_get_function_sqlbody(oid)) FROM pg_proc WHERE oid >= {FIRST_OID}
+"""
 _CATALOG_KEYS = """
     SELECT relname, (SELECT indexrelid::regclass
         FROM pg_index WHERE indrelid = oid ORDER BY NOT indisprimary, 1 LIMIT 1)
@@ -173,38 +174,41 @@ class SqlSession(Session):
         super().__init__(socket_directory, database)
         self._end_readers, self.limits = end_readers, limits
         if self.install():
-            self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
+            self.query(f'ALTER ROLE "{database}" CREATEROLE PASSWORD %s', [password])
         self.query("SET plan_cache_mode = force_generic_plan;" + _ADD_WRITER)
         self._taken_until = ["0", ""]
         """The end and the running transactions of the snapshot with which the log was last taken."""
-        self._horizons: Dict[str, object] = {}
-        self._names: Dict[int, str] = {}
-        self._sequence_names: Dict[int, str] = {}
-        self._look_ups: Dict[str, str] = {}
+        self._horizons: dict[str, object] = {}
+        self._names: dict[int, str] = {}
+        self._sequence_names: dict[int, str] = {}
+        self._look_ups: dict[str, str] = {}
         self.query("SET plan_cache_mode = force_generic_plan")
         self.catalogs = Catalogs(self)
         self.mirror, self.dependents = CatalogMirror(self.catalogs), Dependents(self.catalogs.columns)
-        self._affected: Set[int] = set()
-        self._cached_sequences: Set[int] = set()
-        self.view_orders: Dict[int, ViewOrder] = {}
+        self._affected: set[int] = set()
+        self._cached_sequences: set[int] = set()
+        self.view_orders: dict[int, ViewOrder] = {}
         """Of the sorted materialized views, by their OIDs."""
-        self.naming_tables: Set[str] = set()
+        self.naming_tables: set[str] = set()
         """Those whose rows may cease to read back when a function, an operator or a role changes."""
-        self._unpopulated: Set[str] = set()
+        self._unpopulated: set[str] = set()
         self._changes: Counter[str] = Counter()
         """The changed rows of each table since its last vacuum. The empty name stands for the whole database."""
-        self._row_counts: Dict[str, float] = {}
+        self._row_counts: dict[str, float] = {}
 
-    def look_up(self, statement: str, *arguments: Any) -> List[Tuple[Any, ...]]:
+    def look_up(self, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
         """Execute a statement on the system catalogs or the store's own tables, with a lasting plan that uses indexes.
 
         The items of a list among the arguments must have neither quotes nor backslashes.
         """
         if statement not in self._look_ups:  # The shim recognizes the name; see preload/catalogs.c.
-            self.query("PREPARE look_up_%d AS %s" % (len(self._look_ups), statement))
-            marks = "(%s)" % ",".join(["%s"] * len(arguments)) if arguments else ""
-            self._look_ups[statement] = "EXECUTE look_up_%d %s" % (len(self._look_ups), marks)
-        values = ["{%s}" % ",".join(map('"{}"'.format, item)) if isinstance(item, list) else item for item in arguments]
+            self.query(f"PREPARE look_up_{len(self._look_ups)} AS {statement}")
+            marks = "({})".format(",".join(["%s"] * len(arguments))) if arguments else ""
+            self._look_ups[statement] = f"EXECUTE look_up_{len(self._look_ups)} {marks}"
+        values = [
+            "{{{}}}".format(",".join(map('"{}"'.format, item))) if isinstance(item, list) else item
+            for item in arguments
+        ]
         return self.query(self._look_ups[statement], values)
 
     # ── definitions ──
@@ -214,23 +218,23 @@ class SqlSession(Session):
         """Whether a sequence has a CACHE above 1."""
         return bool(self._cached_sequences)
 
-    def places(self, rows: Rows) -> Dict[str, List[str]]:
+    def places(self, rows: Rows) -> dict[str, list[str]]:
         """See `CatalogMirror`."""
         return self.mirror.places(rows)
 
-    def affected(self, gone: Rows, new: Rows) -> Set[int]:
+    def affected(self, gone: Rows, new: Rows) -> set[int]:
         """Between writing a change and following it, return the OIDs of the objects that it may affect."""
         found = self.dependents.affected(gone, new)
         return self._all_relations() if found is None else found
 
-    def _all_relations(self) -> Set[int]:
+    def _all_relations(self) -> set[int]:
         return {oid for (oid,) in self.query(_ALL_RELATIONS)}
 
-    def names_of(self, oids: Iterable[int]) -> List[str]:
+    def names_of(self, oids: Iterable[int]) -> list[str]:
         """Return the sorted names of those relations that are tables."""
         return sorted({self._names[oid] for oid in oids if oid in self._names})
 
-    def renewed_sequences(self, earlier: Dict[str, SequenceInfo], new_files: Iterable[int]) -> Set[str]:
+    def renewed_sequences(self, earlier: dict[str, SequenceInfo], new_files: Iterable[int]) -> set[str]:
         """Return the sequences that have a new file, or another name than in an `earlier` catalog."""
         renamed = () if earlier is self.catalog.sequences else self.catalog.sequences.items() - earlier.items()
         return {name for name, _ in renamed} | set(filter(None, map(self._sequence_names.get, new_files)))
@@ -256,7 +260,7 @@ class SqlSession(Session):
         self._changes.update(name for name, _ in gone if name in self.catalogs.columns)
         self._changes[""] += 0 if is_first else len(new)
 
-    def _follow_tables(self, found: List[Tuple[Any, ...]]) -> Dict[str, Table]:
+    def _follow_tables(self, found: list[tuple[Any, ...]]) -> dict[str, Table]:
         """Return all tables, with those in `_affected` read again. `found` are their rows of `_RELATIONS`."""
         tables = dict(self.tables)
         former = {self._names.pop(oid) for oid in self._affected if oid in self._names}
@@ -277,7 +281,7 @@ class SqlSession(Session):
         has_same_names = former == {row[1] for row in found}
         return tables if has_same_names else {name: tables[name] for name in sorted(self._names.values())}
 
-    def _follow_sequences(self, found: List[Tuple[Any, ...]]) -> Dict[str, SequenceInfo]:
+    def _follow_sequences(self, found: list[tuple[Any, ...]]) -> dict[str, SequenceInfo]:
         """Return all sequences; the same object if no name has changed. None needs its cached values discarded."""
         former = {oid: self._sequence_names.pop(oid) for oid in self._affected if oid in self._sequence_names}
         self._sequence_names.update(names := {row[0]: row[1] for row in found})
@@ -288,23 +292,23 @@ class SqlSession(Session):
         known = {**self.catalog.sequences, **{name: SequenceInfo(oid, False, 1) for oid, name in names.items()}}
         return {name: known[name] for name in sorted(self._sequence_names.values())}
 
-    def schema_changes(self) -> Tuple[List[str], str]:
+    def schema_changes(self) -> tuple[list[str], str]:
         """See `Session`. This is the fingerprint in the marks of release 0.3.0."""
         found = self.catalogs.read()
         return [], hashlib.sha256(repr([sorted(found.rows.items()), sorted(found.files.items())]).encode()).hexdigest()
 
-    def sequences(self, names: Optional[Iterable[str]] = None) -> Dict[str, str]:
+    def sequences(self, names: Iterable[str] | None = None) -> dict[str, str]:
         known = self.catalog.sequences
         listed = list(known if names is None else names)
         values = self.look_up(_SEQUENCE_VALUES, [known[name].oid for name in listed])[0][0] if listed else []
         return dict(zip(listed, values))  # noqa: B905 - needs 3.10
 
-    def temporary_schemas(self) -> List[int]:
+    def temporary_schemas(self) -> list[int]:
         """Return the OIDs of the sessions' schemas; see `temporary.sql`."""
         select = "SELECT oid FROM pg_namespace WHERE nspname = 'pg_temp_' || oid ORDER BY 1"
         return [oid for (oid,) in self.query(select)]
 
-    def reachable_words(self, text: bytes) -> Set[bytes]:
+    def reachable_words(self, text: bytes) -> set[bytes]:
         """Return the words of SQL text, and those of the views, partitions, triggers and functions that it may use."""
         references = [[set(WORD.findall(sql.encode().lower())) for sql in row] for row in self.query(_REFERENCES)]
         words = set(WORD.findall(text.lower()))
@@ -312,7 +316,7 @@ class SqlSession(Session):
             words.update(*more)
         return words
 
-    def local_columns(self) -> FrozenSet[int]:
+    def local_columns(self) -> frozenset[int]:
         """See `Schema.local_columns`."""
         names = [name for columns in LOCAL_COLUMNS.values() for name in columns]
         of_catalogs = [number for (number,) in self.look_up(_LOCAL_COLUMNS, names)]
@@ -326,24 +330,24 @@ class SqlSession(Session):
     def select_rows(self, name: str, condition: str = "true") -> Iterator[bytes]:
         return iter(()) if name in self._unpopulated else super().select_rows(name, condition)
 
-    def read_unindexed(self, name: str, unbuilt: List[int]) -> Iterator[bytes]:
+    def read_unindexed(self, name: str, unbuilt: list[int]) -> Iterator[bytes]:
         """Within a transaction, yield the rows of a table that is `suspended` and has indexes without a file."""
         if name not in self._unpopulated:
             with self._without_indexes(name, unbuilt):
                 yield from self._fetch(name)
 
-    def files(self, name: str) -> List[int]:
+    def files(self, name: str) -> list[int]:
         """Return the OIDs of a table and of its TOAST table."""
         select = "SELECT array_remove(ARRAY[oid, reltoastrelid], 0::oid) FROM pg_class WHERE oid = $1"
         return list(self.look_up(select, self.tables[name].oid)[0][0])
 
-    def take_log(self, mark: int, bytes_max: int, result: int = 0) -> Optional[Log]:
+    def take_log(self, mark: int, bytes_max: int, result: int = 0) -> Log | None:
         """Like `History.take_log`. A log that exceeds the limit is left as it is.
 
         If it has rows of clients, `RESULT` is set to `result`, unless that is 0. This saves each commit a query.
         """
         end, running = self._taken_until
-        fits, taken, snapshot, _ = self.look_up(_TAKE_LOG, mark, bytes_max, end, "{%s}" % running, result)[0]
+        fits, taken, snapshot, _ = self.look_up(_TAKE_LOG, mark, bytes_max, end, f"{{{running}}}", result)[0]
         if not fits:
             return None
         self._taken_until = snapshot.split(":")[1:]
@@ -361,17 +365,17 @@ class SqlSession(Session):
         with self.transaction():
             yield from self._stream(_NET_EFFECT % (is_new, table))
 
-    def insert(self, name: str, rows: List[bytes]) -> None:
+    def insert(self, name: str, rows: list[bytes]) -> None:
         appending = {"SET LOCAL spare.appends = 1": "RESET spare.appends"}  # See preload/appending.c.
         with self._suspending(appending if self._keeps_order(name) else {}):
             super().insert(name, rows)
         self.count_changes(name, len(rows))
 
-    def delete(self, name: str, rows: List[bytes], are_readable: bool = True) -> None:
+    def delete(self, name: str, rows: list[bytes], are_readable: bool = True) -> None:
         super().delete(name, rows, are_readable)
         self.count_changes(name, len(rows))
 
-    def replace_beside_locks(self, name: str, gone: List[bytes], new: List[bytes], is_whole: bool) -> None:
+    def replace_beside_locks(self, name: str, gone: list[bytes], new: list[bytes], is_whole: bool) -> None:
         """Like `delete` and `insert`. A row whose key an open transaction has locked is updated instead.
 
         In a table without a key, that works only if the change has one new row and `is_whole`: it is a single update
@@ -387,21 +391,21 @@ class SqlSession(Session):
         else:
             locked = self._delete_unlocked(name, gone) if gone else []
             updated, new = (new, []) if locked and is_whole and len(new) == 1 else ([], new)
-            condition = "%s = %s" % (table.image(table.columns), self._literal(b"".join(locked[:1]).decode()))
-            if updated and self.query("SELECT count(*) FROM ONLY %s t WHERE %s" % (name, condition)) != [(1,)]:
+            condition = "{} = {}".format(table.image(table.columns), self._literal(b"".join(locked[:1]).decode()))
+            if updated and self.query(f"SELECT count(*) FROM ONLY {name} t WHERE {condition}") != [(1,)]:
                 updated = []
         if len(updated) != len(locked):
-            raise StoreError("a row of table %s that an update has removed is locked" % name)
+            raise StoreError(f"a row of table {name} that an update has removed is locked")
         if locked:
             self._guard(name)
-            values = ",".join("%s = given.%s" % (column, column) for column in table.columns)
+            values = ",".join(f"{column} = given.{column}" for column in table.columns)
             with self._suspending(dict(self.query(_IDENTITIES, [table.oid]))):
                 update = "UPDATE ONLY %s t SET %s FROM %s WHERE %s"
                 self.query(self._confined(name, update % (name, values, self.given(name, updated), condition)))
         if new:
             self.insert(name, new)
 
-    def key_shared_rows(self, name: str) -> List[Tuple[bytes, str, int]]:
+    def key_shared_rows(self, name: str) -> list[tuple[bytes, str, int]]:
         """Return the text, the place and the number of equal rows for each row that is locked only FOR KEY SHARE."""
         select = "SELECT ctid::text FROM ONLY %s WHERE xmax <> 0 FOR %s SKIP LOCKED"
         updatable = {place for (place,) in self.query(select % (name, "NO KEY UPDATE"))}
@@ -411,14 +415,14 @@ class SqlSession(Session):
         image = self.tables[name].image(self.tables[name].columns)
         counting = "SELECT %s, t.ctid::text AS place, count(*) OVER (PARTITION BY %s) FROM ONLY %s t"
         counted = counting % (image, image, name)
-        found = self.query("SELECT * FROM (%s) counted WHERE place = ANY (%s)" % (counted, self._literal(places)))
+        found = self.query(f"SELECT * FROM ({counted}) counted WHERE place = ANY ({self._literal(places)})")
         return [(text.encode(), place, count) for text, place, count in found]
 
-    def await_rows(self, name: str, places: List[str]) -> None:
+    def await_rows(self, name: str, places: list[str]) -> None:
         """Return when no other transaction locks these rows."""
-        self.query("SELECT 1 FROM ONLY %s WHERE ctid = ANY (%s::tid[]) FOR UPDATE" % (name, self._literal(places)))
+        self.query(f"SELECT 1 FROM ONLY {name} WHERE ctid = ANY ({self._literal(places)}::tid[]) FOR UPDATE")
 
-    def _delete_unlocked(self, name: str, rows: List[bytes]) -> List[bytes]:
+    def _delete_unlocked(self, name: str, rows: list[bytes]) -> list[bytes]:
         """In a table without a key, delete one unlocked row for each text. Return the texts that are left over."""
         image, wanted, places = self.tables[name].image(self.tables[name].columns), Counter(rows), []
         select = "SELECT %s, t.ctid::text FROM ONLY %s t WHERE %s = ANY (%s::text[]) FOR UPDATE SKIP LOCKED"
@@ -426,11 +430,11 @@ class SqlSession(Session):
             if wanted[text.encode()]:
                 wanted[text.encode()] -= 1
                 places.append(place)
-        self.query("DELETE FROM ONLY %s WHERE ctid = ANY (%s::tid[])" % (name, self._literal(places)))
+        self.query(f"DELETE FROM ONLY {name} WHERE ctid = ANY ({self._literal(places)}::tid[])")
         self.count_changes(name, len(places))
         return list(wanted.elements())
 
-    def _find(self, name: str, rows: List[bytes], clause: str) -> Tuple[List[bytes], List[bytes]]:
+    def _find(self, name: str, rows: list[bytes], clause: str) -> tuple[list[bytes], list[bytes]]:
         """Return the rows whose keys a query with this clause finds in the table, and the others."""
         select = "SET LOCAL enable_seqscan = off; SELECT (SELECT true FROM ONLY %s t WHERE %s %s) FROM %s"
         found = self.query(select % (name, self.tables[name].lookup, clause, self.given(name, rows)))
@@ -441,7 +445,7 @@ class SqlSession(Session):
     def _has_rows(self, name: str) -> bool:
         return name not in self._unpopulated and super()._has_rows(name)
 
-    def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
+    def _attempt_insertion(self, name: str, rows: list[bytes], afterwards: str = "") -> bool:
         """See `Session`. A row may fit only with TOAST if its column got `STORAGE PLAIN` later, so retry with that."""
         if super()._attempt_insertion(name, rows, afterwards):
             return True
@@ -455,9 +459,9 @@ class SqlSession(Session):
         self._end_readers()
         return super().reindex(name, index)
 
-    def build_indexes(self, unbuilt: Unbuilt, emptied: Container[int]) -> Dict[str, List[int]]:
+    def build_indexes(self, unbuilt: Unbuilt, emptied: Container[int]) -> dict[str, list[int]]:
         """Build indexes of tables that are `suspended`. Return those that fail for stored rows, by their tables."""
-        failed: Dict[str, List[int]] = {}
+        failed: dict[str, list[int]] = {}
         for table, index, name in unbuilt:
             if table not in self._names:  # a TOAST table
                 self.query("REINDEX INDEX " + name)
@@ -468,7 +472,7 @@ class SqlSession(Session):
                 failed.setdefault(self._names[table], []).append(index)
                 continue
             # A constant part of an expression fails, so `insert` would leave every row out of this index.
-            saved = self.query("SELECT indexprs, indpred, indisvalid FROM pg_index WHERE indexrelid = %d" % index)[0]
+            saved = self.query(f"SELECT indexprs, indpred, indisvalid FROM pg_index WHERE indexrelid = {index}")[0]
             self.query(_SET_EXPRESSIONS, [None, _NULL_PREDICATE, False, index])
             self.query("REINDEX INDEX " + name)
             self.query(_SET_EXPRESSIONS, [*saved, index])
@@ -485,11 +489,11 @@ class SqlSession(Session):
         """Within a transaction, yield the rows of a `suspended` view, sorted by its keys and then by their text."""
         table = self.tables[name]
         keys = "".join(
-            "t.%s %s NULLS %s," % (table.columns[key.column - 1], key.direction, key.nulls)
+            f"t.{table.columns[key.column - 1]} {key.direction} NULLS {key.nulls},"
             for key in self.view_orders[table.oid].keys
         )
         # A composite type may since have got an attribute that cannot be compared.
-        can_sort = self._attempt("SELECT 1 FROM ONLY %s t ORDER BY %s 1 LIMIT 0" % (name, keys))
+        can_sort = self._attempt(f"SELECT 1 FROM ONLY {name} t ORDER BY {keys} 1 LIMIT 0")
         return self._fetch_in_order(name, (keys if can_sort else "") + _TIES.format(table.image(table.columns)))
 
     def fetch_canonical(self, name: str) -> Iterator[bytes]:
@@ -503,7 +507,7 @@ class SqlSession(Session):
     def _keeps_order(self, name: str) -> bool:
         return self._table(name).oid in self.view_orders
 
-    def _read_view_orders(self) -> Iterator[Tuple[int, ViewOrder]]:
+    def _read_view_orders(self) -> Iterator[tuple[int, ViewOrder]]:
         views = self.query(_FILLED_VIEWS)
         directions = {row[0]: row[1] for row in self.query(_DIRECTIONS)} if views else {}
         for (oid,) in views:
@@ -523,7 +527,7 @@ class SqlSession(Session):
                 raise
             # Other messages may quote a value.
             reason = str(error).split("\n")[0] if isinstance(error, StoreError) else type(error).__name__
-            raise UnsupportedChange("other replicas could not write %s (%s)" % (subject, reason)) from error
+            raise UnsupportedChange(f"other replicas could not write {subject} ({reason})") from error
         finally:
             self.query("ROLLBACK")
 
@@ -531,7 +535,7 @@ class SqlSession(Session):
         """Raise `UnsupportedChange` if a new row of this size is too large to copy."""
         try:
             if size > 1 << 20:
-                self.query("SELECT spare_capture.require_small(%d)" % size)
+                self.query(f"SELECT spare_capture.require_small({size})")
         except psycopg2.NotSupportedError as error:
             raise UnsupportedChange(error.diag.message_primary) from error
 
@@ -544,29 +548,31 @@ class SqlSession(Session):
         """After `require_distinct_keys`, sort the keys of a table as they now compare."""
         with self.transaction(), self.suspended([name]):
             if not self._attempt_rebuild(name, "REINDEX TABLE " + name):
-                raise UnsupportedChange("the indexes of table %s cannot be rebuilt; drop them first" % name)
+                raise UnsupportedChange(f"the indexes of table {name} cannot be rebuilt; drop them first")
 
-    def users_of(self, relations: Collection[int]) -> List[str]:
+    def users_of(self, relations: Collection[int]) -> list[str]:
         """Return the tables whose columns or keys contain the row type of a relation that has just changed."""
         found = self.look_up(_USERS_OF_TYPES, list(self._affected), list(relations)) if relations else []
         return self.names_of(oid for (oid,) in found)
 
-    def unwatched_tables(self, oids: List[int]) -> Set[int]:
+    def unwatched_tables(self, oids: list[int]) -> set[int]:
         """Return those of the tables that lack a working trigger. No client can restore one, so others have a log."""
         return {oid for (oid,) in self.look_up(_UNWATCHED_TABLES, oids)}
 
-    def wide_tables(self, oids: Collection[int]) -> List[str]:
+    def wide_tables(self, oids: Collection[int]) -> list[str]:
         """Return those of the tables whose rows may be too large for a page."""
         return self.names_of(oid for (oid,) in self._look_up_tables(_WIDE_TABLES, oids))
 
-    def missing_values(self, oids: Collection[int]) -> Dict[str, bytes]:
+    def missing_values(self, oids: Collection[int]) -> dict[str, bytes]:
         """For those of the tables that have any, return a row of the values that added columns have in older rows."""
         return {
-            self._names[oid]: self.query("SELECT ROW(%s)::text" % ",".join(map(self._literal, values)))[0][0].encode()
+            self._names[oid]: self.query("SELECT ROW({})::text".format(",".join(map(self._literal, values))))[0][
+                0
+            ].encode()
             for oid, values in self._look_up_tables(_MISSING_VALUES, oids)
         }
 
-    def _look_up_tables(self, statement: str, relations: Collection[int]) -> List[Tuple[Any, ...]]:
+    def _look_up_tables(self, statement: str, relations: Collection[int]) -> list[tuple[Any, ...]]:
         tables = [oid for oid in relations if oid in self._names]
         return self.look_up(statement, tables) if tables else []
 
@@ -584,7 +590,7 @@ class SqlSession(Session):
             self._vacuum(name)
             if name in self.tables:
                 self.analyze(name)
-                rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
+                rows = self.query(f"SELECT reltuples FROM pg_class WHERE oid = {self.tables[name].oid}")[0][0]
                 self._row_counts[name] = rows
 
     def _due(self, name: str) -> float:
@@ -599,7 +605,7 @@ class SqlSession(Session):
         self.query("SET default_transaction_read_only = on")
         with suppress(psycopg2.DatabaseError):  # The table may be gone, or the expression of a BRIN index may fail.
             # Shortening a file would wait 5 s for an open transaction.
-            self.query("VACUUM (TRUNCATE %s) %s" % (not self.query(_OTHERS_HAVE_LOCKS), name))
+            self.query(f"VACUUM (TRUNCATE {not self.query(_OTHERS_HAVE_LOCKS)}) {name}")
         self.query("RESET default_transaction_read_only")
 
     def analyze(self, name: str) -> None:
@@ -607,11 +613,11 @@ class SqlSession(Session):
         with self.transaction():
             self._attempt("SET TRANSACTION READ ONLY; ANALYZE " + name)
 
-    def reorder_catalogs(self, names: List[str]) -> None:
+    def reorder_catalogs(self, names: list[str]) -> None:
         """Rewrite system catalogs in the order of their keys, and analyze them. The server cannot do so for roles."""
         for name, index in self.query(_CATALOG_KEYS, [names]):
-            self.query("CLUSTER {0} USING {1}; ANALYZE {0}".format(name, index))
-        self.query("UPDATE pg_index SET indisclustered = false WHERE indisclustered AND indrelid < %d" % FIRST_OID)
+            self.query(f"CLUSTER {name} USING {index}; ANALYZE {name}")
+        self.query(f"UPDATE pg_index SET indisclustered = false WHERE indisclustered AND indrelid < {FIRST_OID}")
 
     def vacuum_catalogs(self) -> None:
         """Remove the dead rows of the system catalogs, and the files of dropped relations."""

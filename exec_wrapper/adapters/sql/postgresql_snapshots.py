@@ -4,7 +4,7 @@ import itertools
 import threading
 from collections import Counter
 from contextlib import suppress
-from typing import Any, List, NamedTuple, Tuple
+from typing import Any, NamedTuple
 
 import psycopg2
 
@@ -41,8 +41,8 @@ class Snapshots:
     def take(self) -> Snapshot:
         """Return a snapshot of what is committed now. Raises `StoreError`."""
         with self._lock:
-            cursor = "snapshot%d" % next(self._numbers)
-            declare = "DECLARE {0} CURSOR FOR SELECT pg_current_snapshot()::text; FETCH {0}".format(cursor)
+            cursor = f"snapshot{next(self._numbers)}"
+            declare = f"DECLARE {cursor} CURSOR FOR SELECT pg_current_snapshot()::text; FETCH {cursor}"
             begin = "" if self._users else "BEGIN ISOLATION LEVEL READ COMMITTED;"
             snapshot = Snapshot(cursor, self._query(begin + declare)[0][0])
             self._users[snapshot] = 1
@@ -59,10 +59,10 @@ class Snapshots:
         with self._lock:
             self._query("SHOW port")
 
-    def blockers(self, process_id: int) -> List[int]:
+    def blockers(self, process_id: int) -> list[int]:
         """Return the processes for which one waits. The store's own session may be busy, or be that process."""
         with self._lock:
-            return list(self._query("SELECT pg_catalog.pg_blocking_pids(%d)" % process_id)[0][0])
+            return list(self._query(f"SELECT pg_catalog.pg_blocking_pids({process_id})")[0][0])
 
     def release(self, snapshot: Snapshot) -> None:
         """Remove a user."""
@@ -79,7 +79,7 @@ class Snapshots:
             self._session.close()
         self._session = None
 
-    def _query(self, statement: str) -> List[Tuple[Any, ...]]:
+    def _query(self, statement: str) -> list[tuple[Any, ...]]:
         try:
             if self._session is None:
                 self._session = psycopg2.connect(**self._address, options=_NO_TIMEOUTS)
@@ -88,4 +88,4 @@ class Snapshots:
                 cursor.execute(statement)
                 return list(cursor.fetchall()) if cursor.description else []
         except psycopg2.Error as error:
-            raise StoreError("cannot hold a snapshot: %s" % str(error).split("\n")[0]) from error
+            raise StoreError("cannot hold a snapshot: {}".format(str(error).split("\n")[0])) from error

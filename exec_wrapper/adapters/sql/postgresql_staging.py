@@ -4,7 +4,7 @@ A part has a key and a start. A transcript has a key of its own, and its parts s
 update has the key `HOLD`: part 0 identifies the update, and its content follows in parts 1, 2 and so on.
 """
 
-from typing import Iterator, List, Optional, Sequence
+from collections.abc import Iterator, Sequence
 
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
@@ -34,8 +34,8 @@ class Staging:
         self.window = Window(connection)
         self.hold = b""
         """Identifies the update that is being staged, on every replica."""
-        self._revision: Optional[int] = None
-        self._owners: Optional[Sequence[Owner]] = None
+        self._revision: int | None = None
+        self._owners: Sequence[Owner] | None = None
 
     @property
     def revision(self) -> int:
@@ -78,7 +78,7 @@ class Staging:
         self._rows.apply(unpack_fields(change.update))
         self.read_hold()
 
-    def starts(self, key: bytes) -> List[int]:
+    def starts(self, key: bytes) -> list[int]:
         """Return the starts of the parts of `key`, in ascending order."""
         with self._connection.errors():
             rows = self._session.query("SELECT start FROM spare_capture.staged WHERE key = %s", [key.hex()])
@@ -107,7 +107,7 @@ class Staging:
 
     def progress(self) -> str:
         """Return a text that changes with each part of the update, so that others can tell that it is not abandoned."""
-        return "%s %d" % (self.hold.decode(), len(self.starts(HOLD)))
+        return f"{self.hold.decode()} {len(self.starts(HOLD))}"
 
     def end_hold(self) -> None:
         """Remove the staged update."""
@@ -119,7 +119,7 @@ class Staging:
         with self._connection.errors():
             return b"".join(data.encode() for (data,) in self._session.query(select, [key.hex(), start]))
 
-    def _change(self, gone: List[bytes], new: List[bytes]) -> Change:
+    def _change(self, gone: list[bytes], new: list[bytes]) -> Change:
         return Change(*map(pack_fields, self._rows.change_records([(STAGED, gone, new)])))
 
     @property

@@ -20,11 +20,12 @@ The store decides which change is prepared or ahead. Its parts do the work: `Sql
 
 import threading
 from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
-from typing import Any, Callable, Dict, Generator, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
+from typing import Any
 
 from exec_wrapper.adapters.sql.catalog_mirror import FINGERPRINT_PREFIX, NO_DIFFERENCE, Difference
 from exec_wrapper.adapters.sql.definitions import FIRST_OID
@@ -78,7 +79,7 @@ class Unvoted:
         self._measure = measure
         self._limits = limits
         self._lock = threading.Lock()
-        self._plans: Dict[bytes, bytes] = {}
+        self._plans: dict[bytes, bytes] = {}
 
     def keep(self, plans: Mapping[bytes, bytes]) -> None:
         """Take the plans of a step."""
@@ -124,13 +125,13 @@ class SqlStore(BaseStore[SqlSession]):
         self.unvoted, self._outline = Unvoted(self._measure, self.limits), Outline(self._connection, -1)
         self.end_readers: Callable[[], None] = lambda: None
         """Is called before the store takes a lock that conflicts with those of queries."""
-        self._included: Dict[str, str] = {}  # The value of the sequence `RESULT` for the next update.
-        self.ahead: Optional[Spool] = None
+        self._included: dict[str, str] = {}  # The value of the sequence `RESULT` for the next update.
+        self.ahead: Spool | None = None
         """The update that is being staged, on a replica that has executed it."""
-        self._former: Optional[Tuple[Difference, Dict[str, str]]] = None
+        self._former: tuple[Difference, dict[str, str]] | None = None
         """For `undo_ahead`: the last change of definitions, and the sequences before it. None if it cannot undo."""
-        self._prepared: Optional[Change] = None
-        self._deferred: List[List[bytes]] = []
+        self._prepared: Change | None = None
+        self._deferred: list[list[bytes]] = []
         self._deferred_bytes, self._merge = 0, merge_updates
 
     # ── Store ──
@@ -143,13 +144,13 @@ class SqlStore(BaseStore[SqlSession]):
             self.schema.save_next_oid()
             self.schema.start_capture()
 
-    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+    def resume(self, mark: str, keep: Callable[[str], None] | None) -> None:
         """See `ResumableStore`."""
         super().resume(mark, keep)
         with self._connection.errors():
             self.schema.free_oids()
 
-    def mark(self) -> Optional[str]:
+    def mark(self) -> str | None:
         """See `ResumableStore`."""
         return None if self.ahead else super().mark()
 
@@ -170,7 +171,7 @@ class SqlStore(BaseStore[SqlSession]):
                 self.hand_over(used, NO_PROXY)
         change, self._prepared = self._prepared, None
         if change is None:
-            raise UnsupportedChange("only a client of the front can change more than %d MiB" % (PART_BYTES >> 20))
+            raise UnsupportedChange("only a client of the front can change more than %s MiB" % (PART_BYTES >> 20))
         return change
 
     def defer(self, update: bytes) -> None:
@@ -235,15 +236,15 @@ class SqlStore(BaseStore[SqlSession]):
     def load(self, path: Path) -> None:
         """See `Store`. The roles stay, and the database's owner owns all objects."""
         with self._connection.errors():
-            for (role,) in self._session.query("SELECT oid::regrole::text FROM pg_authid WHERE oid >= %d" % FIRST_OID):
-                self._session.query("DROP OWNED BY %s CASCADE" % role)
-            self._session.query('GRANT ALL ON DATABASE "{0}" TO "{0}"'.format(self.database))
+            for (role,) in self._session.query(f"SELECT oid::regrole::text FROM pg_authid WHERE oid >= {FIRST_OID}"):
+                self._session.query(f"DROP OWNED BY {role} CASCADE")
+            self._session.query(f'GRANT ALL ON DATABASE "{self.database}" TO "{self.database}"')
             load_dump(path, self.socket_directory, self.database, self._user)
             # An import leaves out REVOKE too, so every role could otherwise use these with the owner's rights.
             notes = Notes()
             for (routine,) in self._session.query(_OPEN_DEFINERS, (self._user,)):
-                self._session.query("REVOKE ALL ON ROUTINE %s FROM PUBLIC" % routine)
-                notes.add("%s is SECURITY DEFINER; grant EXECUTE to the other roles that need it" % routine)
+                self._session.query(f"REVOKE ALL ON ROUTINE {routine} FROM PUBLIC")
+                notes.add(f"{routine} is SECURITY DEFINER; grant EXECUTE to the other roles that need it")
         self.open()
 
     # ── transactions ──
@@ -266,19 +267,19 @@ class SqlStore(BaseStore[SqlSession]):
             self._outline = Outline(self._connection, self.schema.version)
         return self._outline
 
-    def read_sequences(self, oids: List[int]) -> Dict[int, str]:
+    def read_sequences(self, oids: list[int]) -> dict[int, str]:
         """Return the present values of sequences of clients."""
         with self._connection.errors():
             values = self._session.sequences(self._names(oids))
         return {oid: values[self.outline.sequences[oid]] for oid in oids}
 
-    def write_sequences(self, values: Dict[int, str]) -> None:
+    def write_sequences(self, values: dict[int, str]) -> None:
         """Reverse `read_sequences`."""
         for oid, value in values.items():
             with self._connection.errors():
                 self._session.set_sequence(self.outline.sequences[oid], value)
 
-    def _names(self, sequences: Optional[List[int]]) -> Optional[List[str]]:
+    def _names(self, sequences: list[int] | None) -> list[str] | None:
         return None if sequences is None else sorted(self.outline.sequences[oid] for oid in sequences)
 
     @property
@@ -286,7 +287,7 @@ class SqlStore(BaseStore[SqlSession]):
         """Whether a change waits for `capture`."""
         return self._prepared is not None
 
-    def prepare(self, used: Optional[List[int]] = None, release_locks: Callable[[], None] = lambda: None) -> List[int]:
+    def prepare(self, used: list[int] | None = None, release_locks: Callable[[], None] = lambda: None) -> list[int]:
         """Read the committed change for the next `capture`. Return the sequences that have moved.
 
         `used` may list the only sequences that can have moved, apart from those that a schema change has renewed.
@@ -299,9 +300,9 @@ class SqlStore(BaseStore[SqlSession]):
             session, difference, before = self._session, NO_DIFFERENCE, self._rows.sequences
             self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
             self._former = None
-            unwatched: Set[int] = set()
-            unsorted: List[str] = []
-            renewed: Set[str] = set()
+            unwatched: set[int] = set()
+            unsorted: list[str] = []
+            renewed: set[str] = set()
             names, kept = self._names(used), before
             if self.schema.has_changed_catalog:
                 orders, sequences = session.view_orders, session.catalog.sequences
@@ -337,7 +338,7 @@ class SqlStore(BaseStore[SqlSession]):
             session.maintain()
         return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
 
-    def _take_log(self, has_only_rows: bool) -> Optional[Log]:
+    def _take_log(self, has_only_rows: bool) -> Log | None:
         """Return the logged rows, or None for a large change.
 
         This also writes the sequence `RESULT`: it stores the included result, and counts the commit if that has changed
@@ -348,7 +349,7 @@ class SqlStore(BaseStore[SqlSession]):
             result = (_number(self._included.get(RESULT) or self._rows.sequences[RESULT]) + _ONE_COMMIT) % 2**63 or 1
         log = session.take_log(self._history.number, self.limits.part_bytes, result) if has_only_rows else None
         if result and (log is None or log.keys() - {STAGED}):
-            self._included = {RESULT: "%d,true" % result}
+            self._included = {RESULT: f"{result},true"}
             if log is not None:
                 return log
         if self._included:
@@ -363,8 +364,8 @@ class SqlStore(BaseStore[SqlSession]):
         return pinned or 1 + _number(self._rows.sequences[RESULT]) // _ONE_COMMIT
 
     def return_cached_values(
-        self, take: Callable[[List[int]], Dict[str, int]], used: Optional[List[int]]
-    ) -> Dict[str, int]:
+        self, take: Callable[[list[int]], dict[str, int]], used: list[int] | None
+    ) -> dict[str, int]:
         """Before `prepare`, undo the effect of CACHE on sequences. Each transaction would otherwise skip values.
 
         `take` gives the transaction's `currval` of sequences by their OIDs. Return its result, if it was called.
@@ -378,9 +379,9 @@ class SqlStore(BaseStore[SqlSession]):
 
         If replicas differ on that result, the request is void and can be repeated, instead of being disputed.
         """
-        value = "%d,true" % (1 + int.from_bytes(digest[:7], "big"))
+        value = "%s,true" % (1 + int.from_bytes(digest[:7], "big"))
         if commits := self.commits():
-            value = "%d,true" % ((commits - 1) * _ONE_COMMIT + (int.from_bytes(digest[:4], "big") or 1))
+            value = "%s,true" % ((commits - 1) * _ONE_COMMIT + (int.from_bytes(digest[:4], "big") or 1))
         self._included = {RESULT: value}
 
     def postpone(self) -> None:
@@ -418,12 +419,12 @@ class SqlStore(BaseStore[SqlSession]):
         own = self.window.advance(part, self.window.head.pins, keys, base.hex(), timestamp_us)
         self._prepared = Change(change.update + own.update, change.undo + (own.undo or b""))
 
-    def set_pins(self, pins: List[str], timestamp_us: int) -> None:
+    def set_pins(self, pins: list[str], timestamp_us: int) -> None:
         """Prepare the change after which the window has these pins. A new one names the present state."""
         _, writers, base, _ = self.window.head
         self._prepared = self.window.advance(Part(), pins, writers, base, timestamp_us, self.commits())
 
-    def repeat_rows(self, updates: List[bytes], is_backward: bool = False, is_beside_locks: bool = False) -> None:
+    def repeat_rows(self, updates: list[bytes], is_backward: bool = False, is_beside_locks: bool = False) -> None:
         """Undo or redo consecutive updates of the window. The caller must return to the replicated state."""
         self._rows.repeat(updates, is_backward, is_beside_locks)
         with self._connection.errors():
@@ -440,7 +441,7 @@ class SqlStore(BaseStore[SqlSession]):
         """Prepare the change that adds a part, unless it is there."""
         self._change_staged(self.staging.plan_addition(key, start, text, timestamp_us))
 
-    def hand_over(self, subjects: List[int], proxy: bytes) -> Sequence[Owner]:
+    def hand_over(self, subjects: list[int], proxy: bytes) -> Sequence[Owner]:
         """Make a proxy the owner of these subjects, together with any prepared change. Return all owners."""
         for subject in subjects:
             if self.staging.owners[subject].proxy != proxy:
@@ -521,7 +522,7 @@ class SqlStore(BaseStore[SqlSession]):
     def _captured_fingerprint(self) -> str:
         return self._session.mirror.fingerprint
 
-    def _read_fingerprint(self, marked: str) -> Tuple[List[str], str]:
+    def _read_fingerprint(self, marked: str) -> tuple[list[str], str]:
         if not marked.startswith(FINGERPRINT_PREFIX):  # Release 0.3.0 has written the mark.
             return self._session.schema_changes()
         self.schema.read_definitions()
@@ -530,10 +531,10 @@ class SqlStore(BaseStore[SqlSession]):
     def _prepare_large(
         self,
         difference: Difference,
-        sequences: Dict[str, str],
-        moved: List[str],
-        unwatched: Set[int],
-        unsorted: List[str],
+        sequences: dict[str, str],
+        moved: list[str],
+        unwatched: set[int],
+        unsorted: list[str],
     ) -> None:
         update, can_undo = self._large_changes.capture(difference, sequences, moved, unwatched, unsorted)
         if can_undo:

@@ -6,7 +6,8 @@ of the one before. The last part has the current `Head`. A *pin* names an earlie
 
 import json
 from base64 import b64decode, b64encode
-from typing import Any, Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
 from exec_wrapper.protocol.sql.requests import WINDOW, pack_part, unpack_part
@@ -38,15 +39,15 @@ _ADD_AS_CLIENT = """
 class Head(NamedTuple):
     """The pins and the open transactions, by their names in hexadecimal, each with the start of its first part."""
 
-    pins: Dict[str, int] = {}
-    writers: Dict[str, int] = {}
+    pins: dict[str, int] = {}  # noqa: RUF012 - a default of a NamedTuple
+    writers: dict[str, int] = {}  # noqa: RUF012 - a default of a NamedTuple
     base: str = NO_BASE.hex()
     """The name of the last ordered round, if there are writers."""
-    commits: Dict[str, int] = {}
+    commits: dict[str, int] = {}  # noqa: RUF012 - a default of a NamedTuple
     """From revision 2: `SqlStore.commits` for each pin."""
 
     @property
-    def starts(self) -> List[int]:
+    def starts(self) -> list[int]:
         """Empty if nothing needs the window."""
         return [*self.pins.values(), *self.writers.values()]
 
@@ -71,7 +72,7 @@ class Window:
 
     def __init__(self, connection: Connection[SqlSession]) -> None:
         self._connection = connection
-        self._known: Optional[_Extent] = None
+        self._known: _Extent | None = None
 
     def forget(self) -> None:
         """Call this when anything else may have changed the staged parts."""
@@ -124,7 +125,7 @@ class Window:
             self._known = None
             self._execute(_ADD_AS_CLIENT, end, _encode(Head(), Part()))
 
-    def parts(self, first: int, is_backward: bool) -> Iterator[Tuple[int, Part]]:
+    def parts(self, first: int, is_backward: bool) -> Iterator[tuple[int, Part]]:
         """Yield the parts from `first` on, each with its start."""
         direction, size = -1 if is_backward else 1, self._connection.session.limits.part_bytes
         for low in range(first, self._extent.end, size)[::direction]:
@@ -140,7 +141,7 @@ class Window:
             self._known = next(extents, _Extent())
         return self._known
 
-    def _execute(self, statement: str, *arguments: object) -> List[Tuple[Any, ...]]:
+    def _execute(self, statement: str, *arguments: object) -> list[tuple[Any, ...]]:
         with self._connection.errors():
             return self._connection.session.look_up(statement, WINDOW.hex(), *arguments)
 
@@ -151,8 +152,8 @@ def _encode(head: Head, part: Part) -> str:
 
 
 def _row(start: int, data: str) -> bytes:
-    return ("(%s,%d,0,%s)" % (WINDOW.hex(), start, data)).encode()
+    return (f"({WINDOW.hex()},{start},0,{data})").encode()
 
 
-def _replacement(gone: List[bytes], new: List[bytes]) -> bytes:
+def _replacement(gone: list[bytes], new: list[bytes]) -> bytes:
     return pack_fields([*row_records(b"delete", STAGED, gone), *row_records(b"rows", STAGED, new)])

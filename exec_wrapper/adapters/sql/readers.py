@@ -7,7 +7,8 @@ writes can pass it.
 
 import threading
 import time
-from typing import TYPE_CHECKING, Callable, Dict, Iterable, Optional, Set, Tuple
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.sql.backend import Backend
 from exec_wrapper.adapters.sql.pool import Pool
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshot
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-Detach = Optional[Callable[[], bool]]
+Detach = Callable[[], bool] | None
 """Asks that other requests need not wait for this one. If that is granted, the caller may no longer use the store."""
 
 
@@ -33,9 +34,9 @@ class ReadsSequence(NotInLane):
 class _Reader:
     def __init__(self, request: Request) -> None:
         self.key, self.pin = request.key, request.pin
-        self.transaction: Optional[Transaction] = None
-        self.snapshot: Optional[Snapshot] = None
-        self.latest: Optional[Tuple[Request, Result]] = None
+        self.transaction: Transaction | None = None
+        self.snapshot: Snapshot | None = None
+        self.latest: tuple[Request, Result] | None = None
         """For further pages, and for a request that is repeated in the log."""
         self.is_detached = self.is_interrupted = False
 
@@ -45,11 +46,11 @@ class Readers:
 
     def __init__(self, store: "SqlStore", pool: Pool) -> None:
         self._store, self._pool, self._snapshots, self._limits = store, pool, store.snapshots, store.limits
-        self.pinned: Dict[str, Snapshot] = {}
+        self.pinned: dict[str, Snapshot] = {}
         """The snapshots of the window's pins, as far as this replica has them."""
-        self._kept: Dict[bytes, _Reader] = {}
+        self._kept: dict[bytes, _Reader] = {}
         """By the keys of their transcripts, from the least recently used."""
-        self._running: Set[_Reader] = set()
+        self._running: set[_Reader] = set()
         self._changed = threading.Condition()
         """Guards the last two."""
 

@@ -4,9 +4,10 @@ The window has every update since the oldest of them. A rebuild undoes those upd
 it takes the snapshot of each missing pin, and repeats each step of an open transaction at its old place.
 """
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
-from typing import TYPE_CHECKING, Callable, List
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.sql.readers import Readers
 from exec_wrapper.adapters.sql.writers import Writers
@@ -27,9 +28,9 @@ class RebuildFailed(StoreError):
 class _Updates:
     """Gathers consecutive updates, so that a row which many of them change is written once."""
 
-    def __init__(self, write: Callable[[List[bytes]], None], bytes_max: int) -> None:
+    def __init__(self, write: Callable[[list[bytes]], None], bytes_max: int) -> None:
         self._write, self._size, self._bytes_max = write, 0, bytes_max
-        self._gathered: List[bytes] = []
+        self._gathered: list[bytes] = []
 
     def add(self, update: bytes) -> None:
         self._gathered.append(update)
@@ -72,7 +73,7 @@ class Rebuild:
             self._redone.flush()
             self._writers.draws.revert()
         except (OSError, StoreError) as error:
-            raise RebuildFailed("cannot rebuild the open transactions: %s" % error) from error
+            raise RebuildFailed(f"cannot rebuild the open transactions: {error}") from error
 
     def _restore(self, records: bytes, start: int) -> None:
         """Repeat the steps, in the window's part at `start`, of the transactions that are still open."""
@@ -81,7 +82,7 @@ class Rebuild:
                 self._redone.flush()
                 self._writers.restore(record)
 
-    def _redo(self, updates: List[bytes]) -> None:
+    def _redo(self, updates: list[bytes]) -> None:
         """Redo updates around the locks of restored writers. After a failure, split them to find the one at fault."""
         if not self._writers:
             self._store.repeat_rows(updates)

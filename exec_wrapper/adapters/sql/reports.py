@@ -1,7 +1,7 @@
 """Collects the notifications, signals and plans of one step; see `protocol.sql.extras`. No I/O."""
 
+from collections.abc import Iterable, Iterator
 from itertools import chain, groupby
-from typing import Dict, Iterable, Iterator, List, Set
 
 from exec_wrapper.protocol.sql import extras
 from exec_wrapper.protocol.sql.kinds import ToClient
@@ -25,14 +25,14 @@ class Reports:
     def __init__(self) -> None:
         self.step = b""
         """The body of its `STEP` message, which no other step has."""
-        self.plans: Dict[bytes, bytes] = {}
-        self.committed: List[bytes] = []
-        self.signals: Set[bytes] = set()
-        self.uses: Set[int] = set()
-        self.tables: Set[str] = set()
+        self.plans: dict[bytes, bytes] = {}
+        self.committed: list[bytes] = []
+        self.signals: set[bytes] = set()
+        self.uses: set[int] = set()
+        self.tables: set[str] = set()
         self.awaited_table = ""
         """The table locks that it has taken as a read, and the one at which it has stopped."""
-        self._notifications: List[bytes] = []
+        self._notifications: list[bytes] = []
 
     def add(self, notice: bytes) -> None:
         """Take a notice that starts with `REPORT`."""
@@ -72,7 +72,7 @@ class TransactionLocks:
     """The advisory locks that end with the transaction of a connection, or with one of its subtransactions."""
 
     def __init__(self) -> None:
-        self.held: Dict[str, int] = {}
+        self.held: dict[str, int] = {}
         """Each with the subtransaction that has first taken it."""
         self.may_have_shrunk = self.is_used = False
         self._subtransaction = 0
@@ -95,7 +95,7 @@ def is_unvoted(text: bytes, index: int) -> bool:
     return any(extras.UNVOTED_EXPLAIN.match(shape(statement.tokens)) for statement in split(text)[index : index + 1])
 
 
-def _in_agreed_order(reports: List[bytes]) -> Iterator[bytes]:
+def _in_agreed_order(reports: list[bytes]) -> Iterator[bytes]:
     """Sort the rows of each UPDATE or DELETE by what their triggers have sent. All else keeps its order."""
     parsed = (report.split(b"\0", 1) for report in reports)
     for _, of_command in groupby(parsed, lambda pair: pair[0].partition(b" ")[0]):

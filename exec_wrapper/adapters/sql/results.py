@@ -3,9 +3,10 @@
 import hashlib
 import re
 import struct
+from collections.abc import Iterator
 from functools import lru_cache
 from itertools import chain
-from typing import Any, Dict, FrozenSet, Iterator, List, Optional, Set
+from typing import Any
 
 from exec_wrapper.adapters.sql import reports, row_order
 from exec_wrapper.adapters.sql.limits import Limits
@@ -25,7 +26,7 @@ STATUS_PART, EFFECTS_PART = slice(8, 9), slice(8, 16)
 """Of `Result.digest`."""
 
 
-class Repeat(Exception):  # noqa: N818 - it is no error
+class Repeat(Exception):
     """Ends a step without effect. Its argument is the status of the reply."""
 
 
@@ -42,22 +43,22 @@ class Result:
     def __init__(
         self,
         limits: Limits,
-        local_columns: FrozenSet[int] = frozenset(),
+        local_columns: frozenset[int] = frozenset(),
         has_turn: bool = True,
         is_in_round: bool = False,
     ) -> None:
         """See `Schema` for `local_columns`."""
         self.status, self._limits = requests.UNSYNCED, limits
         self.output = Spool()
-        self.facts: Dict[str, Any] = {}
+        self.facts: dict[str, Any] = {}
         self.reports = reports.Reports()
         self.revision, self.locks = 1, reports.TransactionLocks()
         """Those of the connection that runs the step."""
         self._written, self.commits = b"", 0
         """The state's count of commits stands in for effects that have no digest."""
-        self.open_cursors: Set[str] = set()
+        self.open_cursors: set[str] = set()
         self.done_count = 0
-        self.ends: List[int] = []
+        self.ends: list[int] = []
         """The size of the output at each ReadyForQuery."""
         self.may_depend_on_order = self.has_suspended = False
         self._order = row_order.OrderReports(limits.sorted_bytes_max)
@@ -66,10 +67,10 @@ class Result:
         self.awaited, self._is_in_round = "", is_in_round
         """The advisory lock for which the step would wait."""
         self._first_row = b""
-        self._more_rows: Optional[Spool] = None
+        self._more_rows: Spool | None = None
         self._row_count = 0
-        self._lock_calls: Set[str] = set()
-        self._skip_warnings: List[bytes] = []
+        self._lock_calls: set[str] = set()
+        self._skip_warnings: list[bytes] = []
 
     @property
     def digest(self) -> bytes:
@@ -92,7 +93,7 @@ class Result:
         output = self.output.read(page * self._limits.page_bytes, self._limits.page_bytes)
         return Reply(self.status, output, self.digest, self.facts)
 
-    def add_extras(self) -> Dict[bytes, bytes]:
+    def add_extras(self) -> dict[bytes, bytes]:
         """End the output with the step's `reports`, for a proxy that knows them. Return the plans."""
         found = self.reports
         if found.uses and self.revision > 1:
@@ -234,7 +235,7 @@ CHANGED_RESULT = SqlError("0A000", "cached plan must not change result type")
 
 
 @lru_cache(256)
-def _masks(description: bytes, local_columns: FrozenSet[int]) -> Dict[int, bytes]:
+def _masks(description: bytes, local_columns: frozenset[int]) -> dict[int, bytes]:
     """Return the constant for each column that describes the files of one replica."""
     masks = {}
     for at, column in enumerate(wire.columns(description)):

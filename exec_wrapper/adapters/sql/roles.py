@@ -1,7 +1,7 @@
 """The roles of the replicated state. A replica knows them even while its database is ahead of that state."""
 
 import re
-from typing import TYPE_CHECKING, Any, Dict, List, Tuple
+from typing import TYPE_CHECKING, Any
 
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.wire import SqlError
@@ -27,10 +27,10 @@ class Roles:
 
     def __init__(self, store: "SqlStore") -> None:
         self._store, self._version = store, -1
-        self._names: Dict[int, str] = {}
-        self._logins: Dict[bytes, Tuple[int, str, float]] = {}
-        self._schemas: List[int] = []
-        self._defaults: List[Tuple[Any, ...]] = []
+        self._names: dict[int, str] = {}
+        self._logins: dict[bytes, tuple[int, str, float]] = {}
+        self._schemas: list[int] = []
+        self._defaults: list[tuple[Any, ...]] = []
 
     def refresh(self) -> None:
         """Call this before each request. Several lanes may do so at once."""
@@ -51,15 +51,15 @@ class Roles:
         revision = {"revision": self._store.staging.revision} if self._store.staging.revision > 1 else {}
         return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid} | window | revision)
 
-    def defaults_of(self, oid: int) -> Dict[str, str]:
+    def defaults_of(self, oid: int) -> dict[str, str]:
         """Return the settings that ALTER DATABASE and ALTER ROLE give to a new session of a role."""
         return {name: value for role, name, value, _ in self._defaults if role in (0, oid)}
 
-    def restoring_options(self, oid: int, at_login: Dict[str, str]) -> str:
+    def restoring_options(self, oid: int, at_login: dict[str, str]) -> str:
         """Return the options with which a new connection has the defaults that its session had at its login."""
         wanted = {name: of_server for role, name, _, of_server in self._defaults if role in (0, oid)} | at_login
         changed = sorted(wanted.items() - self.defaults_of(oid).items())
-        return "".join("-c %s " % re.sub(r"[\s\\]", r"\\\g<0>", "%s=%s" % setting) for setting in changed)
+        return "".join("-c {} ".format(re.sub(r"[\s\\]", r"\\\g<0>", "{}={}".format(*setting))) for setting in changed)
 
     def name_of(self, oid: int) -> str:
         """Return the current name of a session's role. Raises `SqlError` if the role is gone."""

@@ -6,10 +6,11 @@ server's query tree. If in doubt, the server's order stays.
 """
 
 import heapq
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import lru_cache
 from itertools import chain, groupby, islice
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Tuple
+from typing import Any
 
 from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.statements import name_of, split
@@ -31,7 +32,7 @@ class OrderReports:
         self._run_bytes = run_bytes
         self.current = b""
         """The report on the running statement. It has none if it runs no plan."""
-        self._cursors: Dict[bytes, bytes] = {}
+        self._cursors: dict[bytes, bytes] = {}
 
     def add(self, notice: bytes) -> None:
         """Take a notice that starts with `REPORT`."""
@@ -54,7 +55,7 @@ class OrderReports:
         return in_canonical_order(rows, description, [*map(int, report.split()[1:])], self._run_bytes)
 
 
-def _sort_copy(lines: Iterator[bytes], tokens: List[bytes], run_bytes: int) -> Iterator[bytes]:
+def _sort_copy(lines: Iterator[bytes], tokens: list[bytes], run_bytes: int) -> Iterator[bytes]:
     """Sort the lines of COPY TO, except a header. A binary header is in the first message; its trailer sorts last."""
     options = [name_of(token).strip(b"'") for token in tokens[-tokens[::-1].index(b"to") :]] + [b""]
     values = [options[at + 1].lower() for at, word in enumerate(options) if word in (b"header", b"&")]  # as in U&"..."
@@ -66,7 +67,7 @@ def _sort_copy(lines: Iterator[bytes], tokens: List[bytes], run_bytes: int) -> I
     yield from ordered
 
 
-def in_canonical_order(rows: Iterable[bytes], description: bytes, fixed: List[int], run_bytes: int) -> Iterator[bytes]:
+def in_canonical_order(rows: Iterable[bytes], description: bytes, fixed: list[int], run_bytes: int) -> Iterator[bytes]:
     """Sort the rows that are equal in the `fixed` columns. Without a description, they are the lines of COPY."""
     columns = wire.columns(description)
     # A row's bytes start with the length of its first value, which sorts integers well and text badly.
@@ -78,15 +79,15 @@ def in_canonical_order(rows: Iterable[bytes], description: bytes, fixed: List[in
         yield from _sorted(ties, key, run_bytes)
 
 
-def _line_key(line: bytes) -> Tuple[int, bytes]:
+def _line_key(line: bytes) -> tuple[int, bytes]:
     return len(line) - len(line.lstrip(b"0123456789")), line  # Sorts leading numbers by their value.
 
 
-def _text_key(row: bytes) -> Tuple[bytes, bytes]:
+def _text_key(row: bytes) -> tuple[bytes, bytes]:
     return row[6:70], row  # Skips the number of columns and the first value's length.
 
 
-def _sorted(rows: Iterable[bytes], key: Optional[Callable[[bytes], Any]], run_bytes: int) -> Iterator[bytes]:
+def _sorted(rows: Iterable[bytes], key: Callable[[bytes], Any] | None, run_bytes: int) -> Iterator[bytes]:
     with ExitStack() as files:
         runs, run, size = [], [], 0
         for row in rows:

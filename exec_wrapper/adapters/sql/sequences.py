@@ -4,7 +4,8 @@ A rollback does not undo `nextval`, so open transactions move sequences away fro
 replicated state. A value is the text of the arguments of `setval`, such as `7,true`.
 """
 
-from typing import TYPE_CHECKING, Dict, List, Sequence
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.sql.backend import Backend
 from exec_wrapper.adapters.sql.results import Result
@@ -22,7 +23,7 @@ class Draws:
 
     def __init__(self, store: "SqlStore") -> None:
         self._store, self._is_hidden = store, False
-        self._values: Dict[int, str] = {}
+        self._values: dict[int, str] = {}
 
     def note(self, backend: Backend, text: bytes, result: Result) -> None:
         """Report what a step has drawn. Its `currval` moves to the proxy, where no undone step can change it."""
@@ -37,7 +38,7 @@ class Draws:
             if value != (before := self._current(oid)):
                 self._values[oid] = value
                 if value.endswith(",true") and str(oid) in last:  # Each step would otherwise skip the values of CACHE.
-                    self.set({oid: "%d,true" % last[str(oid)]})
+                    self.set({oid: f"{last[str(oid)]},true"})
             drawn.append((oid, before, self._current(oid)))
 
     def undo(self, backend: Backend) -> None:
@@ -45,16 +46,16 @@ class Draws:
         self._store.write_sequences({oid: self._current(oid) for oid in used_by(backend, self._store)})
         backend.lane.sql.sequences.count = 0
 
-    def set(self, values: Dict[int, str]) -> None:
+    def set(self, values: dict[int, str]) -> None:
         """Move sequences."""
         self._store.write_sequences({oid: value for oid, value in values.items() if value != self._current(oid)})
         self._values.update(values)
 
-    def save(self) -> Dict[int, str]:
+    def save(self) -> dict[int, str]:
         """Return the argument for `restore`."""
         return dict(self._values)
 
-    def restore(self, values: Dict[int, str]) -> None:
+    def restore(self, values: dict[int, str]) -> None:
         """Take back whatever has been drawn since `save`."""
         self.revert(is_in_doubt=True)
         self.set(values)
@@ -71,7 +72,7 @@ class Draws:
             self._store.write_sequences(self._values)
         self._is_hidden = False
 
-    def take(self) -> List[int]:
+    def take(self) -> list[int]:
         """Return the sequences that may have moved, for the caller to capture them."""
         self.resume()
         values, self._values = self._values, {}
@@ -93,7 +94,7 @@ class Draws:
         return self._store.captured_sequences[self._store.outline.sequences[oid]]
 
 
-def used_by(backend: Backend, store: "SqlStore") -> List[int]:
+def used_by(backend: Backend, store: "SqlStore") -> list[int]:
     """Return the sequences of the replicated state that a connection may have used."""
     if not backend.lane.sql.sequences.count:
         return []
@@ -101,7 +102,7 @@ def used_by(backend: Backend, store: "SqlStore") -> List[int]:
     return sorted(store.outline.sequences) if used is None else [oid for oid in used if oid in store.outline.sequences]
 
 
-def reserve(store: "SqlStore", used: List[int], has_set_values: bool) -> List[Drawn]:
+def reserve(store: "SqlStore", used: list[int], has_set_values: bool) -> list[Drawn]:
     """After a rollback, keep what it has done to sequences. Its object ids become free, so that a replay gets them."""
     names, before, after = store.outline.sequences, store.captured_sequences, store.read_sequences(used)
     drawn = [(oid, before[names[oid]], value) for oid, value in after.items()]
@@ -120,7 +121,7 @@ def prepare_step(store: "SqlStore", reservations: Sequence[Reservation], offset:
             _switch(store, drawn, offset == start, offset == 0)
 
 
-def _switch(store: "SqlStore", drawn: List[Drawn], is_start: bool, is_first_step: bool) -> None:
+def _switch(store: "SqlStore", drawn: list[Drawn], is_start: bool, is_first_step: bool) -> None:
     """Set sequences back before replayed steps draw again (`is_start`), or forward to their captured values after."""
     names = store.outline.sequences
     with store.own_session() as session:

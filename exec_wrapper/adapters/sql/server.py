@@ -1,8 +1,9 @@
 """How a PostgreSQL that serves SQL clients is started, and where its secrets are."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Mapping, Optional, Tuple
+from typing import Any
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import Description, Process, StoreSpec
@@ -37,20 +38,20 @@ _REQUIRED = {
 def sql_server(
     database: str,
     secrets_directory: str,
-    settings: Optional[Mapping[str, str]] = None,
+    settings: Mapping[str, str] | None = None,
     run_directory: str = Description.run_directory,
     **places: Any,
-) -> Tuple[Process, StoreSpec]:
+) -> tuple[Process, StoreSpec]:
     """Like `postgresql_server`, which also takes `places`. The owner has the name of the database.
 
     Raises:
         UsageError: the name or a setting is not allowed.
     """
     for name in _REQUIRED.keys() & (settings or {}).keys():
-        raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
+        raise UsageError(f"the database setting {name} cannot be changed: replication depends on it")
     limit = (settings or {}).get("spare.row_mib_max")
     if limit is not None and limit not in map(str, range(1, 1025)):  # No value of PostgreSQL exceeds 1 GiB.
-        raise UsageError("the database setting spare.row_mib_max is %r; give a number of MiB from 1 to 1024" % limit)
+        raise UsageError(f"the database setting spare.row_mib_max is {limit!r}; give a number of MiB from 1 to 1024")
     merged = {**_DEFAULTS, **(settings or {}), **_REQUIRED}
     merged.pop("old_snapshot_threshold", None)  # A vacuum could then remove rows of a pin, and cause no error.
     process, store = postgresql_server(database, database, merged, authentication="trust", **places)

@@ -6,8 +6,9 @@ them, and the transaction gets a conflict (40001) if a digest differs.
 """
 
 import time
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Callable, Iterable, Iterator, Optional, Tuple
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.shim import READ_ONLY, READ_WRITE, SqlFields
 from exec_wrapper.adapters.sql import sequences
@@ -24,10 +25,10 @@ if TYPE_CHECKING:
 _READ_COMMITTED = 1
 Watch = Callable[[Backend], None]
 """Is called while the server works on a request, and may raise an exception to end that."""
-_Messages = Iterator[Tuple[bytes, bytes]]
+_Messages = Iterator[tuple[bytes, bytes]]
 
 
-class NotInLane(Exception):  # noqa: N818 - it is no error
+class NotInLane(Exception):
     """Raised if a request must run while no other does."""
 
 
@@ -37,14 +38,14 @@ class Transaction:
     def __init__(self, store: "SqlStore", backend: Backend, request: Request) -> None:
         self.backend, self.attempt, self.writes = backend, request.attempt, request.action in (TRY, COMMIT)
         self.offset = self.step_effects = 0
-        self.skips_from: Optional[int] = None
+        self.skips_from: int | None = None
         """From this offset on, the results of plain queries cannot have changed, so they are not replayed."""
         self.has_sequence_cursor = False
         """Whether a cursor may be open on a sequence, which it reads only when it is fetched."""
         self.may_have_read_sequence = False
         """In the latest step."""
         self._store, self._commits = store, 0
-        self._result: Optional[Result] = None
+        self._result: Result | None = None
         self._timed_since_s = 0.0
         """When the running request has first seen a `transaction_timeout`."""
 

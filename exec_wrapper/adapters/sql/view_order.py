@@ -7,11 +7,12 @@ preload/ties.c makes them agree on its ties.
 """
 
 import re
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from itertools import takewhile
-from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional
+from typing import Any, NamedTuple
 
-Node = Dict[str, Any]
+Node = dict[str, Any]
 _TOKEN = re.compile(r"[{}()]|(?:\\.|[^ \n\t{}()\\])+", re.DOTALL)
 _DEPTH_MAX = 64
 """Views can refer to each other in a cycle."""
@@ -31,15 +32,13 @@ class SortKey(NamedTuple):
 class ViewOrder(NamedTuple):
     """The order of a view whose query sorts."""
 
-    keys: List[SortKey]
+    keys: list[SortKey]
     """The leading keys by which a copy can be sorted. None remain after a join, a grouping or a set operation."""
     is_recorded: bool
     """Whether there are further keys, so that the records must keep the order."""
 
 
-def view_order(
-    view: int, rule_of: Callable[[int], Optional[str]], directions: Mapping[int, str]
-) -> Optional[ViewOrder]:
+def view_order(view: int, rule_of: Callable[[int], str | None], directions: Mapping[int, str]) -> ViewOrder | None:
     """Return None if no source of a view's rows is sorted.
 
     `rule_of` gives a view's `pg_rewrite.ev_action`. `directions` has the operators `<` and `>`, by their OIDs.
@@ -48,7 +47,7 @@ def view_order(
     def query_of(relation: int) -> Node:
         return dict(_parse(rule)[0]) if (rule := rule_of(relation)) else {}
 
-    def keys_of(query: Node, named: Dict[str, Node], depth: int) -> List[SortKey]:
+    def keys_of(query: Node, named: dict[str, Node], depth: int) -> list[SortKey]:
         """Return the keys of a query's ORDER BY or window, or else of its only source. `named` has its WITH queries."""
         if not query or depth > _DEPTH_MAX:
             return []
@@ -95,7 +94,7 @@ def _has_sort(view: int, query_of: Callable[[int], Node]) -> bool:
 @lru_cache(64)
 def _parse(tree: str) -> Any:
     """Turn `{KIND :field value ...}` into a dictionary, and `(item ...)` and `<>` into lists."""
-    stack: List[List[Any]] = [[]]
+    stack: list[list[Any]] = [[]]
     for token in _TOKEN.findall(tree):
         value = [] if token == "<>" else token  # noqa: S105 - no password
         if value in ("{", "("):

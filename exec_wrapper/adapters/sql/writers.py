@@ -8,8 +8,9 @@ replica repeats the steps that it has missed. A transaction is *lost* if its loc
 import hashlib
 import logging
 import time
+from collections.abc import Callable, Container
 from itertools import takewhile
-from typing import TYPE_CHECKING, Callable, Container, Dict, List, Optional, Set, Tuple
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.shim import SqlFields
 from exec_wrapper.adapters.sql.pool import Pool
@@ -51,22 +52,22 @@ class Writers:
         """`watch` returns the check for an attempt. A round or a rebuild starts no step after `timeout_s`."""
         self._timeout_s, self._deadline_s = timeout_s, 0.0
         self._store, self._pool, self._readers, self._watch = store, pool, readers, watch
-        self._open: Dict[bytes, _Writer] = {}
-        self._lost: Set[bytes] = set()
+        self._open: dict[bytes, _Writer] = {}
+        self._lost: set[bytes] = set()
         """Those whose locks could not be restored. No other step runs before the proxy has rolled them back (C5)."""
         self._limits, self.draws = store.limits, Draws(store)
-        self.base: Optional[bytes] = None
+        self.base: bytes | None = None
         """The ordered round that the connections reflect, followed by `_records`. None calls for a rebuild."""
         self._records = b""
         self._is_in_doubt = self._has_lock_calls = self._was_interrupted = False
         """`_is_in_doubt` is set during a step: if that does not end cleanly, any sequence may have moved."""
         self._committed_bytes = 0
-        self._latest: Optional[Tuple[Request, Reply]] = None
+        self._latest: tuple[Request, Reply] | None = None
 
     def __bool__(self) -> bool:
         return bool(self._open)
 
-    def close(self, base: Optional[bytes] = None) -> None:
+    def close(self, base: bytes | None = None) -> None:
         """Roll everything back."""
         while self._open:
             self._pool.abandon(self._open.popitem()[1].transaction.backend)
@@ -159,7 +160,7 @@ class Writers:
         fields = writer.transaction.backend.lane.sql
         return not fields.has_locked and fields.logged_bytes == logged_bytes
 
-    def _run_all(self, steps: List[RoundStep]) -> List[Reply]:
+    def _run_all(self, steps: list[RoundStep]) -> list[Reply]:
         replies, output_bytes = [], 0
         self._has_lock_calls, self._was_interrupted, self._committed_bytes = False, False, 0
         for index, step in enumerate(steps):
@@ -186,7 +187,7 @@ class Writers:
     def _save(
         self,
         request: Request,
-        done: List[Tuple[RoundStep, Reply]],
+        done: list[tuple[RoundStep, Reply]],
         reply: Reply,
         names_holders: bool,
         timestamp_us: int,

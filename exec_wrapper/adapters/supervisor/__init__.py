@@ -14,9 +14,10 @@ import select
 import socket
 import struct
 import subprocess
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Callable, Iterator, List, NamedTuple, Sequence, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.adapters.errors import RequestFailed, StartFailed
 
@@ -51,7 +52,7 @@ class Report(NamedTuple):
     """The exit status of a process that has failed after a signal from the adapter, or else 0."""
 
 
-def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
+def compile_command(output: str, source: str = str(SOURCE)) -> list[str]:
     """Return the command that builds the supervisor."""
     return ["gcc", "-O2", "-o", output, source]
 
@@ -67,7 +68,7 @@ class Supervisor:
     def __init__(
         self,
         program: str,
-        clocks: Tuple[str, int, int],
+        clocks: tuple[str, int, int],
         takes_turns: bool,
         skipped_ids: int = 0,
         stores: Sequence[str] = (),
@@ -88,7 +89,7 @@ class Supervisor:
                 self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=2, pass_fds=[other.fileno()])
             except OSError as error:
                 self._socket.close()
-                raise StartFailed("cannot start %s: %s; rebuild the image" % (program, error.strerror)) from error
+                raise StartFailed(f"cannot start {program}: {error.strerror}; rebuild the image") from error
         self.takes_turns = takes_turns
         self.now_ns = START_NS
         """The monotonic clock as of the last report or `skip_to`."""
@@ -118,7 +119,7 @@ class Supervisor:
             return
         self.halt()  # The namespace exists once it answers.
         with open("/proc/thread-self/ns/pid", "rb") as own:
-            with open("/proc/%d/ns/pid_for_children" % self._process.pid, "rb") as wanted:
+            with open(f"/proc/{self._process.pid}/ns/pid_for_children", "rb") as wanted:
                 _check(_libc.setns(wanted.fileno(), _CLONE_NEWPID))
             try:
                 yield

@@ -4,8 +4,8 @@ A service can put anything into a queue, so every function here accepts any byte
 """
 
 import json
-from datetime import datetime, timezone
-from typing import Any, Dict, List, NamedTuple
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.description import Worker
 
@@ -22,7 +22,7 @@ class Queue(NamedTuple):
     """Whether the next job is the last element of the list, and not the first."""
 
 
-def queues(worker: Worker) -> List[Queue]:
+def queues(worker: Worker) -> list[Queue]:
     """Return the worker's queues, the most urgent first."""
     names = [name.encode() for name in worker.queues]
     if worker.preset == CELERY:
@@ -34,7 +34,7 @@ def queues(worker: Worker) -> List[Queue]:
     return [Queue(name, worker.take_from == "right") for name in names]
 
 
-def schedules(worker: Worker) -> Dict[bytes, Queue]:
+def schedules(worker: Worker) -> dict[bytes, Queue]:
     """Return the sorted sets in which the service puts jobs for later, each with the queue that they are for.
 
     The score of a job is the time at which it is due, in seconds.
@@ -71,7 +71,7 @@ def data_key(queue_key: bytes, job: bytes) -> bytes:
 def _celery_time_us(job: bytes, header: str) -> int:
     try:
         moment = datetime.fromisoformat(_text(job, "headers", header))
-        return round(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp() * 1_000_000)
+        return round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000_000)
     except (ValueError, OverflowError):
         return 0
 
@@ -81,9 +81,9 @@ def title(worker: Worker, job: bytes) -> str:
     if worker.preset == RQ:
         return job.decode(errors="replace")
     if worker.preset == CELERY:
-        return "%s %s" % (_text(job, "headers", "task"), _text(job, "headers", "id"))
+        return "{} {}".format(_text(job, "headers", "task"), _text(job, "headers", "id"))
     if worker.preset == SIDEKIQ:
-        return "%s %s" % (_text(job, "wrapped") or _text(job, "class"), _text(job, "jid"))
+        return "{} {}".format(_text(job, "wrapped") or _text(job, "class"), _text(job, "jid"))
     return ""
 
 

@@ -5,7 +5,8 @@ All of these are in Redis. Each move is therefore part of its request's update, 
 
 import hashlib
 import json
-from typing import Any, Callable, Dict, List, NamedTuple, Optional, Tuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.workers import layouts
 from exec_wrapper.adapters.workers.layouts import Queue
@@ -39,7 +40,7 @@ class Job(NamedTuple):
     @property
     def token(self) -> str:
         """Names the next attempt, so that a repeated message about an earlier one has no effect."""
-        return "%s.%d" % (self.digest.decode(), self.failures)
+        return f"{self.digest.decode()}.{self.failures}"
 
 
 class DeadJob(NamedTuple):
@@ -69,11 +70,11 @@ class DeadList:
         self._call(b"HSET", _DEAD_JOBS, dead.id.encode(), content)
         self._call(b"RPUSH", _unreported(dead.worker), dead.id.encode())
 
-    def ids(self) -> List[str]:
+    def ids(self) -> list[str]:
         """Return the ids of all dead jobs, sorted."""
         return sorted(dead_id.decode(errors="replace") for dead_id in self._call(b"HKEYS", _DEAD))
 
-    def find(self, dead_id: str) -> Optional[DeadJob]:
+    def find(self, dead_id: str) -> DeadJob | None:
         """Return the entry with this id."""
         try:
             return DeadJob(**json.loads(self._call(b"HGET", _DEAD, dead_id.encode())))
@@ -124,7 +125,7 @@ class WorkerQueues:
         self._call = call
         self._now_us = now_us
 
-    def heads(self) -> List[Job]:
+    def heads(self) -> list[Job]:
         """Return the next job of each queue that has one, the most urgent first."""
         jobs = []
         for queue in layouts.queues(self._worker):
@@ -168,11 +169,11 @@ class WorkerQueues:
                 else:
                     _push(self._call, layouts.destination(self._worker, member, queue), member)
 
-    def _sorted_sets(self) -> Dict[bytes, Tuple[Queue, bool]]:
+    def _sorted_sets(self) -> dict[bytes, tuple[Queue, bool]]:
         ours = {_postponed(queue): (queue, True) for queue in layouts.queues(self._worker)}
         return {**ours, **{key: (queue, False) for key, queue in layouts.schedules(self._worker).items()}}
 
-    def _due(self, key: bytes, count: int) -> List[bytes]:
+    def _due(self, key: bytes, count: int) -> list[bytes]:
         return list(self._call(b"ZRANGEBYSCORE", key, b"-inf", _score(self._now_us), b"LIMIT", b"0", b"%d" % count))
 
 

@@ -9,8 +9,8 @@ import hashlib
 import json
 import logging
 import re
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Callable, Dict, List, Sequence
 
 from exec_wrapper.adapters.errors import JobFailed, RequestFailed
 from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
@@ -51,7 +51,7 @@ class Workers:
         self._run_command = run_command
         self._notify = notify
 
-    def waiting(self, timestamp_us: int) -> Dict[str, str]:
+    def waiting(self, timestamp_us: int) -> dict[str, str]:
         """Return the token of the next step of each worker that has one. Changes nothing."""
         tokens = {name: self._next(worker, timestamp_us) for name, worker in self._workers.items()}
         return {name: token for name, token in tokens.items() if token}
@@ -64,12 +64,12 @@ class Workers:
         """
         worker = self._workers.get(name)
         if worker is None:
-            return http.error_reply(404, "unknown-worker", "The service has no worker %r." % name)
+            return http.error_reply(404, "unknown-worker", f"The service has no worker {name!r}.")
         try:
             self._step(worker, token, _printable(failure), context)
             body = json.dumps({"next": self._next(worker, context.timestamp_us)})
         except CommandFailed as error:
-            raise JobFailed(_printable("Redis has refused a command: %s" % error)) from error
+            raise JobFailed(_printable(f"Redis has refused a command: {error}")) from error
         except StoreError as error:
             raise RequestFailed(str(error)) from error
         return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [body.encode()])
@@ -146,12 +146,12 @@ class Workers:
     def _report(self, worker: Worker, dead: DeadJob, context: RequestContext) -> None:
         """Tell the operator about a dead job. Also tell its library, so that nobody waits for the job's result."""
         names = " ".join(filter(None, (dead.id, dead.title)))
-        self._notify(Notice(JOB_DEAD, "%s: %s: %s" % (dead.worker, names, dead.error)))
+        self._notify(Notice(JOB_DEAD, f"{dead.worker}: {names}: {dead.error}"))
         if worker.preset in (layouts.RQ, layouts.CELERY):
             content = self.dead_list(context.timestamp_us, worker.database).content(dead)
             self._run(worker, [dead.error], content, context)
 
-    def _run(self, worker: Worker, arguments: List[str], job: bytes, context: RequestContext) -> None:
+    def _run(self, worker: Worker, arguments: list[str], job: bytes, context: RequestContext) -> None:
         command = worker.command
         reply = self._run_command(command, arguments, job.decode(errors="replace"), context, _OUTPUT_BYTES_MAX)
         output = b"".join(reply.body or ())[-_LOGGED_BYTES_MAX:].decode(errors="replace").strip()
@@ -161,7 +161,7 @@ class Workers:
         if status:
             # Replicas vote on this text, and the addresses of objects differ between them.
             last_line = re.sub(r"\b0x[0-9a-f]{6,}", "0x...", output.rpartition("\n")[2])
-            raise JobFailed(_printable(last_line) or "the command has exited with status %d" % status)
+            raise JobFailed(_printable(last_line) or f"the command has exited with status {status}")
 
 
 def _dead_job(worker: Worker, job: Job, error: str, context: RequestContext) -> DeadJob:
@@ -221,6 +221,6 @@ def operate_dead_jobs(
     return reply._replace(body=[json.dumps(result).encode()])
 
 
-def _item(job: DeadJob) -> Dict[str, object]:
+def _item(job: DeadJob) -> dict[str, object]:
     names = {"id": job.id, "kind": "job", "state": "failed", "worker": job.worker, "name": job.title}
     return {**names, "created_us": job.died_us, "attempts": job.attempts, "error": job.error, "size": job.size}

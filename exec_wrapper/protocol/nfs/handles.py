@@ -6,7 +6,7 @@ is then stale, and does not name another file.
 
 import hashlib
 import struct
-from typing import NamedTuple, Optional
+from typing import NamedTuple
 
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
 
@@ -35,7 +35,7 @@ def encode_handle(number: int, generation: int) -> bytes:
     return _HANDLE.pack(bucket_of(number), number, generation)
 
 
-def decode_handle(handle: bytes) -> Optional[Handle]:
+def decode_handle(handle: bytes) -> Handle | None:
     """Return None for bytes that this server cannot have issued."""
     if len(handle) != _HANDLE.size:
         return None

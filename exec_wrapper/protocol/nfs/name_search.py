@@ -5,7 +5,7 @@ and its reply says where the next one continues.
 """
 
 import re
-from typing import NamedTuple, Optional, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.protocol.operator_requests import NAME_SEARCH
 
@@ -24,7 +24,7 @@ class Entry(NamedTuple):
     name: bytes = b""
 
 
-def decode_search(payload: bytes) -> Optional[Tuple[int, Entry]]:
+def decode_search(payload: bytes) -> tuple[int, Entry] | None:
     """Return the inode number and where to continue, or None for any other request."""
     match = re.fullmatch(NAME_SEARCH.replace(b"%d", _NUMBER), payload)
     return (int(match[1]), Entry(int(match[2]), int(match[3]))) if match else None
@@ -35,7 +35,7 @@ def encode_entry(entry: Entry) -> bytes:
     return _REPLY % entry[:2] + entry.name
 
 
-def decode_entry(reply: bytes) -> Optional[Entry]:
+def decode_entry(reply: bytes) -> Entry | None:
     """Return None if the reply is from another service."""
     match = re.match(_REPLY.replace(b"%d", _NUMBER), reply)
     return Entry(int(match[1]), int(match[2]), reply[match.end() :]) if match else None

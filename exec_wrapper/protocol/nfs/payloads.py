@@ -17,7 +17,8 @@ learns the time from the refusal.
 
 import hashlib
 import struct
-from typing import Callable, NamedTuple, Optional, Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol.buckets import ANSWERED
 
@@ -67,13 +68,13 @@ def encode_payload(call: Call, *, is_read: bool, signers: Sequence[Callable[[byt
     return b"".join([prefix, bytes([len(signers)]), *(sign(data) for sign in signers), body])
 
 
-def payload_decoder(is_signed: Optional[Callable[[bytes, bytes], bool]]) -> Callable[[bytes], Optional[Call]]:
+def payload_decoder(is_signed: Callable[[bytes, bytes], bool] | None) -> Callable[[bytes], Call | None]:
     """Return the reverse of `encode_payload`, which gives None for a request that must be `REFUSED`.
 
     `is_signed` takes data and a signature. Without it, the sender is not checked.
     """
 
-    def decode(payload: bytes) -> Optional[Call]:
+    def decode(payload: bytes) -> Call | None:
         prefix = bytes(payload[:1])
         if len(payload) < 2 or prefix not in (READ_PREFIX, WRITE_PREFIX) or payload[1] > SIGNATURES_MAX:
             return None
@@ -109,7 +110,7 @@ def encode_too_old(floor_us: int) -> bytes:
     return floor_us.to_bytes(_FLOOR_BYTES, "big")
 
 
-def decode_too_old(answer: bytes) -> Optional[int]:
+def decode_too_old(answer: bytes) -> int | None:
     """Return the floor, or None for any other answer."""
     return int.from_bytes(answer, "big") if len(answer) == _FLOOR_BYTES else None
 

@@ -3,7 +3,7 @@
 import struct
 from enum import IntEnum
 from functools import lru_cache
-from typing import NamedTuple, Optional, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.protocol.nfs.xdr import Reader, XdrError, opaque, uint32
 
@@ -33,7 +33,7 @@ class Credentials(NamedTuple):
 
     uid: int
     gid: int
-    groups: Tuple[int, ...] = ()
+    groups: tuple[int, ...] = ()
 
 
 class RpcCall(NamedTuple):
@@ -43,7 +43,7 @@ class RpcCall(NamedTuple):
     program: int
     version: int
     procedure: int
-    credentials: Optional[Credentials]
+    credentials: Credentials | None
     arguments: Reader
     machine_name: bytes = b""
 
@@ -78,7 +78,7 @@ def decode_call(record: bytes) -> RpcCall:
 
 
 def encode_call(
-    xid: int, program: int, version: int, procedure: int, credentials: Optional[Credentials], arguments: bytes = b""
+    xid: int, program: int, version: int, procedure: int, credentials: Credentials | None, arguments: bytes = b""
 ) -> bytes:
     flavor, body = AUTH_NONE, b""
     if credentials is not None:
@@ -92,7 +92,7 @@ def encode_reply(xid: int, results: bytes = b"", status: AcceptStatus = AcceptSt
     return struct.pack(">6I", xid, REPLY, MSG_ACCEPTED, AUTH_NONE, 0, status) + results
 
 
-def decode_reply(record: bytes) -> Tuple[int, Reader]:
+def decode_reply(record: bytes) -> tuple[int, Reader]:
     """Return the transaction id and the results. Raises `XdrError` unless the server ran the procedure."""
     reader = Reader(record)
     xid, kind, outcome, _ = struct.unpack(">4I", reader.fixed(16))
@@ -106,7 +106,7 @@ def decode_reply(record: bytes) -> Tuple[int, Reader]:
 
 
 @lru_cache(maxsize=256)
-def _decode_credentials(flavor: int, encoded: bytes) -> Tuple[bytes, Optional[Credentials]]:
+def _decode_credentials(flavor: int, encoded: bytes) -> tuple[bytes, Credentials | None]:
     body = Reader(encoded)
     if flavor == AUTH_NONE:
         return b"", None

@@ -6,7 +6,7 @@ messages below. The proxy removes them all. See docs/internals/rules/postgresql.
 
 import re
 import zlib
-from typing import Mapping
+from collections.abc import Mapping
 
 LISTEN, UNLISTEN = b"+", b"-"
 """The body of these messages is the name of a channel. An empty name stands for all channels."""

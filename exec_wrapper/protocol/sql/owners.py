@@ -4,7 +4,8 @@ Locks and channels are the two *subjects*. The proxy that has used a subject las
 owner begins a new *term*. See docs/internals/rules/postgresql-concurrency.md, C12.
 """
 
-from typing import Callable, List, NamedTuple, Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol.sql.requests import CLAIM, COMMIT, NO_PROXY, ORDERED_ROUND, Reply, Request
 
@@ -22,13 +23,13 @@ class Owner(NamedTuple):
     proxy: bytes = NO_PROXY
 
 
-def lost_subjects(request: Request, owners: Sequence[Owner]) -> List[int]:
+def lost_subjects(request: Request, owners: Sequence[Owner]) -> list[int]:
     """Return the subjects on which the request's proxy relies, although its term has ended."""
     return [subject for subject, term in enumerate(request.terms) if term and owners[subject] != (term, request.proxy)]
 
 
 def with_terms(
-    request: Request, reply: Reply, owners: Sequence[Owner], hand_over: Callable[[List[int], bytes], Sequence[Owner]]
+    request: Request, reply: Reply, owners: Sequence[Owner], hand_over: Callable[[list[int], bytes], Sequence[Owner]]
 ) -> Reply:
     """Add the proxy's term for each subject to a reply that has the fact `uses`. It is 0 unless the proxy is the owner.
 

@@ -17,9 +17,10 @@ import hmac
 import json
 import struct
 import zlib
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import takewhile
-from typing import Any, Dict, List, NamedTuple, Optional, Sequence, Tuple
+from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql.wire import message, read_messages
 
@@ -43,7 +44,7 @@ NO_PIN, LATEST = bytes(8), bytes(7) + b"\1"
 """Special pins. `NO_PIN`: the read has only one request. `LATEST`: each step reads the latest state."""
 NO_PROXY = bytes(8)
 """Stands for a management command, and for a proxy that does not name itself."""
-NO_TERMS: Tuple[int, ...] = 0, 0
+NO_TERMS: tuple[int, ...] = 0, 0
 NEVER = 2**64 - 1
 """An offset that no transcript reaches."""
 EXCLUSIVE, BESIDE_READERS, IN_ROUND = range(3)
@@ -118,9 +119,9 @@ OPTIONS = "_pq_.spare"
 prefix. No client can choose its role with it, because the proxy of every release removes such names."""
 DEFAULTS = "_pq_.spare_defaults"
 """Likewise, for the fact `defaults` of the session's greeting, as JSON."""
-Drawn = Tuple[int, str, str]
+Drawn = tuple[int, str, str]
 """The OID of a sequence, and the arguments of `setval` for its states before and after some steps."""
-Reservation = Tuple[int, int, List[Drawn]]
+Reservation = tuple[int, int, list[Drawn]]
 """Where those steps start and end in their transcript, and what they have drawn."""
 
 
@@ -178,7 +179,7 @@ class Request(NamedTuple):
     """The fact `commits` of the step that has opened a cursor. Unless it is 0, another state gives 40001."""
     proxy: bytes = NO_PROXY
     """Names the sender's process."""
-    terms: Tuple[int, ...] = NO_TERMS
+    terms: tuple[int, ...] = NO_TERMS
     """For each of `owners.SUBJECTS`: the term on which sessions of the proxy rely, or 0."""
 
     @property
@@ -186,7 +187,7 @@ class Request(NamedTuple):
         """Whether the request cannot run in a lane."""
         return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE, ORDERED_ROUND, PIN, CLAIM)
 
-    def encode(self, secret: Optional[bytes], headers: Sequence[bytes] = ()) -> bytes:
+    def encode(self, secret: bytes | None, headers: Sequence[bytes] = ()) -> bytes:
         """Return the payload, authenticated with the proxy's key if there is one. `headers` follow its first line."""
         # Use the oldest version that has the needed fields. `self[-6:]` are those from `sharing` to `terms`.
         if self.commits or self.proxy != NO_PROXY:
@@ -200,7 +201,7 @@ class Request(NamedTuple):
         return head + (bytes(DIGEST_BYTES) if secret is None else _authenticator(body, secret)) + body
 
 
-def decode_request(payload: bytes, secret: Optional[bytes], offset: int = 0) -> Optional[Request]:
+def decode_request(payload: bytes, secret: bytes | None, offset: int = 0) -> Request | None:
     """Return None unless a proxy with this key has sent the payload. Without a key, the sender is not checked.
 
     The request begins at `offset`.
@@ -235,7 +236,7 @@ class Reply(NamedTuple):
     """One page of the messages for the client, without ReadyForQuery."""
     digest: bytes = b""
     """Of all pages. From revision 2, also of what the step has written; see `Result.digest`."""
-    facts: Dict[str, Any] = {}
+    facts: dict[str, Any] = {}  # noqa: RUF012 - a default of a NamedTuple
     """What the proxy must know, if it applies:
 
     failed_at   the number of Parse, Close and executed statements before an error
@@ -291,7 +292,7 @@ class Reply(NamedTuple):
         return _REPLY.pack(self.status, self.digest, len(facts)) + facts + self.output
 
 
-def decode_reply(payload: bytes) -> Optional[Reply]:
+def decode_reply(payload: bytes) -> Reply | None:
     """Return None if the payload is another HTTP reply."""
     if not payload.startswith(b"HTTP/1.1 200 SQL\r\n"):
         return None

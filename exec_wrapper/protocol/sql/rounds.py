@@ -6,7 +6,8 @@ each step since then, so that a replica can catch up. See docs/internals/rules/p
 
 import json
 import struct
-from typing import Iterable, Iterator, List, NamedTuple, Sequence, Tuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.requests import Drawn, Reply, Request
@@ -79,7 +80,7 @@ def round_request(name: bytes, base: bytes, records: bytes, steps: Iterable[Roun
     return Request(action, base, name, len(records), tail=records + tail, sharing=requests.IN_ROUND)
 
 
-def split_round(request: Request) -> Tuple[bytes, List[RoundStep]]:
+def split_round(request: Request) -> tuple[bytes, list[RoundStep]]:
     """Return the records and the steps of a `round_request`."""
     return request.tail[: request.staged_bytes], list(read_steps(request.tail[request.staged_bytes :]))
 

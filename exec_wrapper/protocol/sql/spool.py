@@ -2,7 +2,8 @@
 
 import hashlib
 import tempfile
-from typing import IO, Iterator, Optional
+from collections.abc import Iterator
+from typing import IO
 
 from exec_wrapper.protocol.sql.requests import DIGEST_BYTES, PAGE_BYTES
 
@@ -14,7 +15,7 @@ class Spool:
         self.size = 0
         self.hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
         self._buffer = bytearray()
-        self._file: Optional[IO[bytes]] = None
+        self._file: IO[bytes] | None = None
 
     def __del__(self) -> None:
         if self._file is not None:
@@ -35,7 +36,7 @@ class Spool:
         self._flush().seek(start)
         return self._file.read(size)
 
-    def pages(self, start: int = 0, end: Optional[int] = None) -> Iterator[bytes]:
+    def pages(self, start: int = 0, end: int | None = None) -> Iterator[bytes]:
         """Yield the bytes from `start` to `end`."""
         end = self.size if end is None else end
         return (self.read(at, min(PAGE_BYTES, end - at)) for at in range(start, end, PAGE_BYTES))

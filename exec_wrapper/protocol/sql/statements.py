@@ -5,7 +5,7 @@ shim keeps a statement that was mistaken for a read from writing or committing.
 """
 
 import re
-from typing import List, NamedTuple
+from typing import NamedTuple
 
 _TOKEN = re.compile(
     rb"""(?P<literal> [eE]'(?:[^'\\]++|\\.|'')*+'? | '(?:[^']++|'')*+'? | "(?:[^"]++|"")*+"?
@@ -27,18 +27,18 @@ class Statement(NamedTuple):
     start: int
     end: int
     """Its place in the text, with preceding comments and its semicolon."""
-    tokens: List[bytes]
+    tokens: list[bytes]
     """Words in lower case, strings and quoted names as written, and single other characters."""
 
 
-def split(text: bytes, has_standard_strings: bool = True) -> List[Statement]:
+def split(text: bytes, has_standard_strings: bool = True) -> list[Statement]:
     """Return the statements of a text."""
     plain = text.rstrip(b"; \n")
     if not _NEEDS_CARE.search(plain):
         words = _PLAIN_TOKEN.findall(plain.lower())
         return [Statement(0, len(text), words)] if words else []
     found = []
-    tokens: List[bytes] = []
+    tokens: list[bytes] = []
     # A semicolon ends no statement within brackets (`depth`), or within a BEGIN ATOMIC and its CASEs (`blocks`).
     start = position = depth = blocks = 0
     pattern = _TOKEN if has_standard_strings else _TOKEN_WITH_ESCAPES
@@ -64,7 +64,7 @@ def name_of(token: bytes) -> bytes:
     return token[1:-1].replace(b'""', b'"') if token.startswith(b'"') else token
 
 
-def shape(tokens: List[bytes]) -> bytes:
+def shape(tokens: list[bytes]) -> bytes:
     """Return the tokens with a blank after each. A string or a quoted name is reduced to its last character."""
     return b" ".join([token[-1:] if token[-1] in b"'\"$" else token for token in tokens]) + b" "
 

@@ -4,7 +4,7 @@ A lock is the OID of a table, a colon, and the number of its mode. See docs/inte
 C11.
 """
 
-from typing import NamedTuple, Tuple
+from typing import NamedTuple
 
 MODES = (
     b"access share",
@@ -39,7 +39,7 @@ class TableView(NamedTuple):
     """The part of a step's context that `preload/table_locks.c` reads."""
 
     duty: str = CHECK
-    others: Tuple[str, ...] = ()
+    others: tuple[str, ...] = ()
     """The locks that the proxy holds for other transactions."""
 
     def added_to(self, context: bytes) -> bytes:
@@ -54,7 +54,7 @@ def lock_by_name(word: bytes) -> str:
     digest = 0
     for letter in word:
         digest = (_NAME_HASH_FACTOR * digest + letter) % 2**32
-    return "%d:%d" % (digest, BY_NAME)
+    return f"{digest}:{BY_NAME}"
 
 
 def is_table_lock(lock: str) -> bool:
@@ -72,6 +72,6 @@ def mode_of(lock: str) -> int:
     return int(lock[-1])
 
 
-def conflicting(lock: str) -> Tuple[str, ...]:
+def conflicting(lock: str) -> tuple[str, ...]:
     """Return the locks that another transaction cannot have at the same time."""
     return tuple(lock[:-1] + mode for mode in _CONFLICTS[mode_of(lock)])

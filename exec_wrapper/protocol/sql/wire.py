@@ -1,8 +1,9 @@
 """The framing of PostgreSQL's protocol, version 3. No I/O."""
 
 import struct
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.protocol.sql.kinds import Field, ToClient
 
@@ -57,7 +58,7 @@ def message(kind: bytes, body: bytes = b"") -> bytes:
     return HEAD.pack(kind, len(body) + 4) + body
 
 
-def read_messages(parts: Iterable[bytes]) -> Iterator[Tuple[bytes, bytes]]:
+def read_messages(parts: Iterable[bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the kind and the body of each complete message in data that was cut at arbitrary positions."""
     data, head_bytes, read_head = b"", HEAD.size, HEAD.unpack_from
     for part in parts:
@@ -72,7 +73,7 @@ def read_messages(parts: Iterable[bytes]) -> Iterator[Tuple[bytes, bytes]]:
         data = data[start:]
 
 
-def columns(description: bytes) -> List[Column]:
+def columns(description: bytes) -> list[Column]:
     """Parse the body of a RowDescription."""
     found, start = [], 2
     while start < len(description):
@@ -82,9 +83,9 @@ def columns(description: bytes) -> List[Column]:
     return found
 
 
-def values(row: bytes) -> List[Optional[bytes]]:
+def values(row: bytes) -> list[bytes | None]:
     """Parse the body of a DataRow."""
-    found: List[Optional[bytes]] = []
+    found: list[bytes | None] = []
     start = 2
     while start < len(row):
         length = _LENGTH.unpack_from(row, start)[0]
@@ -93,13 +94,13 @@ def values(row: bytes) -> List[Optional[bytes]]:
     return found
 
 
-def encode_row(row: List[Optional[bytes]]) -> bytes:
+def encode_row(row: list[bytes | None]) -> bytes:
     """Reverse `values`."""
     encoded = (_LENGTH.pack(-1) if value is None else _LENGTH.pack(len(value)) + value for value in row)
     return len(row).to_bytes(2, "big") + b"".join(encoded)
 
 
-def report_fields(body: bytes) -> Dict[bytes, bytes]:
+def report_fields(body: bytes) -> dict[bytes, bytes]:
     """Parse the body of an ErrorResponse or a NoticeResponse."""
     return {field[:1]: field[1:] for field in body.split(b"\0") if field}
 

@@ -1,7 +1,7 @@
 """Detects a dump that is empty, or was cut between two statements: something that it has opened is never closed."""
 
 import re
-from typing import Dict, NamedTuple
+from typing import NamedTuple
 
 from exec_wrapper.stores.dumps.errors import DumpError, Notes, shown, truncated
 from exec_wrapper.stores.dumps.scanner import Scanner
@@ -47,7 +47,7 @@ class Ending:
 
     def __init__(self, database: str, notes: Notes) -> None:
         self._database, self._notes = database, notes
-        self._open: Dict[str, str] = {}
+        self._open: dict[str, str] = {}
         self._has_closed = False
         self.maker = ""
         self.has_content = False
@@ -67,7 +67,7 @@ class Ending:
                     raise truncated(self._open[name])
                 self.maker = name
                 if maker.closing:
-                    self.open(name, "its closing line %r is missing" % maker.example)
+                    self.open(name, f"its closing line {maker.example!r} is missing")
             elif maker.closing and name in self._open and re.match(maker.closing, text):
                 self.close(name, is_end=True)
 
@@ -99,5 +99,5 @@ class Ending:
 def refuse_program_message(scanner: Scanner) -> None:
     """Raise `DumpError` if a dump program's own message stands where a statement should begin."""
     if message := scanner.peek(_PROGRAM_MESSAGE):
-        cause = "line %d is a message of the dump program, not SQL: %s" % (scanner.line_number, shown(message[0]))
+        cause = f"line {scanner.line_number} is a message of the dump program, not SQL: {shown(message[0])}"
         raise DumpError(cause, "Correct what it reports, and dump again without `2>&1` or a terminal (`docker -t`).")

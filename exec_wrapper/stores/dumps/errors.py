@@ -1,7 +1,6 @@
 """The error and the notes with which an import explains itself."""
 
 import logging
-from typing import Set
 
 from exec_wrapper.stores.store import StoreError
 
@@ -15,7 +14,7 @@ class DumpError(StoreError):
     """Raised when a dump cannot be loaded unchanged. The text has two lines: the cause, and `hint:` with the remedy."""
 
     def __init__(self, cause: str, remedy: str) -> None:
-        super().__init__("%s\nhint: %s" % (_one_line(cause), remedy))
+        super().__init__(f"{_one_line(cause)}\nhint: {remedy}")
 
 
 def truncated(cause: str) -> DumpError:
@@ -26,7 +25,7 @@ def truncated(cause: str) -> DumpError:
 
 def client_command(line_number: int, name: bytes) -> DumpError:
     """Return the error for a command of the interactive client. It could run a program or read a file."""
-    cause = "line %d has the client command %s, which an import does not run" % (line_number, shown(name))
+    cause = f"line {line_number} has the client command {shown(name)}, which an import does not run"
     return DumpError(cause, "Remove the line. If it includes another file, put that file's content in its place.")
 
 
@@ -39,7 +38,7 @@ class Notes:
     """Tells the operator what an import has adapted or left out. Each note appears once."""
 
     def __init__(self) -> None:
-        self._given: Set[str] = set()
+        self._given: set[str] = set()
 
     def add(self, text: str) -> None:
         """Log `text`, unless it is known or there are too many notes."""

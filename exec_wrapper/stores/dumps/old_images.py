@@ -40,7 +40,7 @@ def dump_reader(kind: str) -> ModuleType:
     """Import the reader for "mariadb" or "postgresql", on top of the image's errors and database programs."""
     for name in ("stores.store", "stores.sql_dumps", "stores.sql_servers"):
         sys.modules["exec_wrapper." + name] = _of_image(name)
-    return import_module("exec_wrapper.stores.%s.dump" % kind)
+    return import_module(f"exec_wrapper.stores.{kind}.dump")
 
 
 def _of_image(name: str) -> ModuleType:
@@ -52,4 +52,4 @@ if __name__ == "__main__":
     try:
         load(Path(sys.argv[2]))
     except (WrapperError, OSError) as error:
-        sys.exit("E: %s" % error)
+        sys.exit(f"E: {error}")

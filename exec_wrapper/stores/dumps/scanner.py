@@ -2,7 +2,9 @@
 
 import enum
 import re
-from typing import Iterator, Match, NamedTuple, Optional, Pattern
+from collections.abc import Iterator
+from re import Match, Pattern
+from typing import NamedTuple
 
 from exec_wrapper.stores.dumps.errors import truncated
 
@@ -63,7 +65,7 @@ class Scanner:
             self._first_line_number = self.line_number
         return bool(self._line)
 
-    def peek(self, pattern: Pattern[bytes]) -> Optional[Match[bytes]]:
+    def peek(self, pattern: Pattern[bytes]) -> Match[bytes] | None:
         """Match `pattern` at the cursor."""
         return pattern.match(self._line, self._position)
 
@@ -91,7 +93,7 @@ class Scanner:
             if match:
                 return match
             if not self.has_more():
-                raise truncated("it ends inside %s that begins in line %d" % (what, self._first_line_number))
+                raise truncated(f"it ends inside {what} that begins in line {self._first_line_number}")
 
     def take_quoted(self, opening: Match[bytes], content: Pattern[bytes]) -> None:
         """Add a string or a quoted name. `content` matches a bounded run of what may stand between its quotes."""
@@ -102,7 +104,7 @@ class Scanner:
                 self.take_byte()
                 return
             self.take(run, QUOTED)
-        raise truncated("it ends inside a string of the statement that begins in line %d" % self._first_line_number)
+        raise truncated(f"it ends inside a string of the statement that begins in line {self._first_line_number}")
 
     def finish(self, kind: Kind) -> Piece:
         """Return the collected piece, and begin the next one."""

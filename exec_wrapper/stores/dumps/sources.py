@@ -14,10 +14,11 @@ import tarfile
 import tempfile
 import zipfile
 import zlib
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any, Callable, Dict, Generator, Iterator, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 from exec_wrapper.stores.dumps.errors import DumpError, Notes
 
@@ -28,7 +29,7 @@ _SCRATCH = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp is in memory
 _CONTENTS = "toc.dat"
 """The table of contents of `pg_dump`'s directory format. Its tar format is such a directory in a tar file."""
 _READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError, UnicodeError)
-_DECOMPRESSORS: Dict[bytes, Callable[[Any], Any]] = {
+_DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
     rb"\x1f\x8b": gzip.open,
     rb"BZh[1-9]": bz2.open,
     rb"\xfd7zXZ\0": lzma.open,
@@ -61,7 +62,7 @@ _METADATA_NAME = re.compile(r"(.*/)?(__MACOSX/.*|\._[^/]*|\.DS_Store)")
 
 Restorer = Callable[[Path], Iterator[bytes]]
 """Turns an archive of `pg_dump`, a file or a directory, into the lines of its SQL script."""
-_Members = Dict[str, Callable[[], Any]]
+_Members = dict[str, Callable[[], Any]]
 """The regular files of an archive by name, each with a function that opens it."""
 
 
@@ -74,7 +75,7 @@ class Script(NamedTuple):
 
 
 @contextmanager
-def opened(path: Path, restore: Optional[Restorer], notes: Notes) -> Iterator[Script]:
+def opened(path: Path, restore: Restorer | None, notes: Notes) -> Iterator[Script]:
     """Give the SQL text of the dump at `path`. Without `restore`, the archives of `pg_dump` are refused.
 
     Raises:
@@ -89,7 +90,7 @@ def opened(path: Path, restore: Optional[Restorer], notes: Notes) -> Iterator[Sc
 class _Unpacker:
     """Opens one container after another. `stack` closes them."""
 
-    def __init__(self, stack: ExitStack, restore: Optional[Restorer], notes: Notes) -> None:
+    def __init__(self, stack: ExitStack, restore: Restorer | None, notes: Notes) -> None:
         self._stack, self._restore, self._notes = stack, restore, notes
         self._depth = 0
 
@@ -104,7 +105,7 @@ class _Unpacker:
     def _of_stream(self, stream: Any) -> Script:
         self._stack.enter_context(stream)
         if self._depth > NESTING_MAX:
-            raise DumpError("the dump is packed more than %d times" % NESTING_MAX, "Unpack it, and import the result.")
+            raise DumpError(f"the dump is packed more than {NESTING_MAX} times", "Unpack it, and import the result.")
         self._depth += 1
         head = stream.read(_HEAD_BYTES)
         stream.seek(0)
@@ -119,7 +120,7 @@ class _Unpacker:
             return self._restored(self._copied({"archive": lambda: stream}) / "archive")
         for magic, what, remedy in _FOREIGN:
             if re.match(magic, head):
-                raise DumpError("the dump is %s, which an import does not read" % what, remedy)
+                raise DumpError(f"the dump is {what}, which an import does not read", remedy)
         return self._of_text(stream, head)
 
     def _of_zip(self, archive: zipfile.ZipFile) -> Script:
@@ -151,19 +152,17 @@ class _Unpacker:
         if not dumps:
             raise DumpError("the archive or directory has no .sql file", "Name the dump itself with --sql.")
         if len(dumps) > 1:
-            cause = "the archive or directory has %d dumps: %s" % (len(dumps), ", ".join(dumps[:5]))
+            cause = "the archive or directory has {} dumps: {}".format(len(dumps), ", ".join(dumps[:5]))
             raise DumpError(cause, "Name one with --sql. If they are parts of one database, join them with `cat`.")
         if len(names) > 1:
-            self._notes.add("of %d files, only %s is read" % (len(names), dumps[0]))
+            self._notes.add(f"of {len(names)} files, only {dumps[0]} is read")
         return self._of_stream(members[dumps[0]]())
 
     def _of_text(self, stream: Any, head: bytes) -> Script:
         encoding = next((name for magic, name in _ENCODINGS if re.match(magic, head)), None)
         lines: Iterator[bytes] = iter(stream)
         if encoding is not None:
-            self._notes.add(
-                "the dump is in %s; if a Windows shell wrote it, check its non-ASCII text" % encoding.upper()
-            )
+            self._notes.add(f"the dump is in {encoding.upper()}; if a Windows shell wrote it, check its non-ASCII text")
             lines = map(str.encode, self._stack.enter_context(io.TextIOWrapper(stream, encoding, newline="\n")))
             head = head.decode(encoding, "ignore").encode()
         elif head.startswith(codecs.BOM_UTF8):
@@ -191,7 +190,7 @@ class _Unpacker:
 def wrong_database(kind: str) -> DumpError:
     """Return the error for a dump of the other kind of database."""
     remedy = "Use a service description with that database, or convert the data with the service's own tools."
-    return DumpError("the dump is from %s, but the service has another kind of database" % kind, remedy)
+    return DumpError(f"the dump is from {kind}, but the service has another kind of database", remedy)
 
 
 def _guarded(lines: Iterator[bytes]) -> Generator[bytes, None, None]:
@@ -205,4 +204,4 @@ def _reading() -> Iterator[None]:
         yield
     except _READ_ERRORS as error:
         remedy = "The file may be truncated or damaged. Create or copy it again."
-        raise DumpError("cannot read the dump: %s" % error, remedy) from error
+        raise DumpError(f"cannot read the dump: {error}", remedy) from error

@@ -5,10 +5,10 @@ replicas whenever a client uploads a broken database.
 """
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Callable
 
 from exec_wrapper.scrub.disk import CHUNK_BYTES, read_disk
 from exec_wrapper.scrub.steps import Check, Damage, Uncovered, lasting
@@ -47,7 +47,7 @@ def check_files(tree: FileTree, shadow: Shadow, is_uncaptured: Callable[[bytes],
                 yield Uncovered(_UNSEEN % name, is_failure=True)
                 break
             if fault is not None:
-                raise Damage("%s differs from its shadow copy after byte %d" % (name, offset))
+                raise Damage(f"{name} differs from its shadow copy after byte {offset}")
             yield 2 * min(CHUNK_BYTES, size - offset)
 
 
@@ -57,7 +57,7 @@ def _may_have_unseen_writes(path: bytes) -> bool:
     for process in process_ids():
         mapped = mapped_paths(process).values()
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            links = Path("/proc/%d/fd" % process).iterdir() if _ASYNCHRONOUS_IO in mapped else ()
+            links = Path(f"/proc/{process}/fd").iterdir() if _ASYNCHRONOUS_IO in mapped else ()
             if real in mapped or any(os.path.realpath(link) == real for link in links):
                 return True
     return False

@@ -5,12 +5,13 @@ The edits depend only on the two versions, not on the system calls that led from
 
 import hashlib
 import os
-from typing import Dict, Iterator, List, Mapping, Optional, Protocol, Sequence, Tuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Protocol
 
 from exec_wrapper.stores.files.edits import ABSENT, DIRECTORY, FILE, Edit, Entry, parent_of
 from exec_wrapper.stores.files.tree import closing_descriptor
 
-Range = Tuple[int, int]
+Range = tuple[int, int]
 """Start and end offset of a byte range in a file."""
 
 BLOCK_BYTES = 4096
@@ -35,7 +36,7 @@ class Version:
         self.entries = entries
         self._files = files
 
-    def read(self, path: bytes, ranges: Sequence[Range]) -> List[Tuple[int, bytes]]:
+    def read(self, path: bytes, ranges: Sequence[Range]) -> list[tuple[int, bytes]]:
         """Return the offset and the content of each of the `ranges` of a file."""
         if not ranges:
             return []
@@ -52,13 +53,13 @@ class Version:
 
 
 def changed_ranges(
-    old: Files, new: Files, path: bytes, size: int, written: Optional[Sequence[Range]] = None
-) -> List[Range]:
+    old: Files, new: Files, path: bytes, size: int, written: Sequence[Range] | None = None
+) -> list[Range]:
     """Return the blocks that differ within the first `size` bytes of a file. Adjacent blocks are merged.
 
     With `written`, only the blocks that overlap these ranges are compared.
     """
-    ranges: List[Range] = []
+    ranges: list[Range] = []
     with closing_descriptor(old.open_file(path)) as before, closing_descriptor(new.open_file(path)) as after:
         for offset, length in _chunks([(0, size)] if written is None else written, size):
             old_chunk, new_chunk = os.pread(before, length, offset), os.pread(after, length, offset)
@@ -71,7 +72,7 @@ def changed_ranges(
     return ranges
 
 
-def _chunks(ranges: Sequence[Range], size: int) -> Iterator[Tuple[int, int]]:
+def _chunks(ranges: Sequence[Range], size: int) -> Iterator[tuple[int, int]]:
     """Yield the offsets and lengths of pieces that cover the blocks of `ranges` below `size`, once and in order."""
     covered = 0
     for start, end in sorted(ranges):
@@ -82,7 +83,7 @@ def _chunks(ranges: Sequence[Range], size: int) -> Iterator[Tuple[int, int]]:
 
 def edits_between(
     old: Version, new: Version, ranges: Mapping[bytes, Sequence[Range]], content_bytes_max: int
-) -> Optional[List[Edit]]:
+) -> list[Edit] | None:
     """Return the edits from `old` to `new`, or None if they would hold more than `content_bytes_max` of content.
 
     Args:
@@ -91,7 +92,7 @@ def edits_between(
         content_bytes_max: checked before any content is kept in memory.
     """
     sources = _find_moves(old, new)
-    wanted: Dict[bytes, List[Range]] = {}
+    wanted: dict[bytes, list[Range]] = {}
     for path, entry in sorted(new.entries.items()):
         parent = new.entries.get(parent_of(path))
         if entry.kind == ABSENT and parent is not None and parent.kind != DIRECTORY:
@@ -104,14 +105,14 @@ def edits_between(
     return [Edit(path, new.entries[path], new.read(path, wanted[path]), sources.get(path, b"")) for path in wanted]
 
 
-def _find_moves(old: Version, new: Version) -> Dict[bytes, bytes]:
+def _find_moves(old: Version, new: Version) -> dict[bytes, bytes]:
     """Detect renames by pairing large new files with removed files of equal content.
 
     Inode numbers cannot be used, because they differ between replicas.
     """
     removed, added = _large_files_only_in(old, new), _large_files_only_in(new, old)
     sizes = {old.entries[path].size for path in removed} & {new.entries[path].size for path in added}
-    candidates: Dict[bytes, List[bytes]] = {}
+    candidates: dict[bytes, list[bytes]] = {}
     for path in removed:
         if old.entries[path].size in sizes:
             candidates.setdefault(old.digest(path), []).append(path)
@@ -123,12 +124,12 @@ def _find_moves(old: Version, new: Version) -> Dict[bytes, bytes]:
     return sources
 
 
-def _large_files_only_in(version: Version, other: Version) -> List[bytes]:
+def _large_files_only_in(version: Version, other: Version) -> list[bytes]:
     entries = version.entries.items()
     return sorted(path for path, entry in entries if entry.size >= _MOVE_BYTES_MIN and other.entries[path].kind != FILE)
 
 
-def _add_range(ranges: List[Range], start: int, end: int) -> None:
+def _add_range(ranges: list[Range], start: int, end: int) -> None:
     if ranges and ranges[-1][1] == start:
         start = ranges.pop()[0]
     ranges.append((start, end))

@@ -8,8 +8,9 @@ Inode numbers, access times, and the modification times of directories and symbo
 
 import hashlib
 import struct
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Iterable, Iterator, List, NamedTuple, Sequence, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.store import StoreError
@@ -43,7 +44,7 @@ class Edit(NamedTuple):
 
     path: bytes
     entry: Entry
-    extents: Sequence[Tuple[int, bytes]] = ()
+    extents: Sequence[tuple[int, bytes]] = ()
     """Offsets and bytes to write."""
     source: bytes = b""
     """If not empty, the file's content is that of this path, which the same update removes."""
@@ -74,10 +75,10 @@ def decode_edit(record: bytes) -> Edit:
     except (ValueError, IndexError, struct.error) as error:
         raise StoreError("a file edit in an update or snapshot is malformed") from error
     if len(path) > PATH_BYTES_MAX or b"\0" in path or {b"", b".", b".."}.intersection(path.split(b"/")):
-        raise StoreError("the path %s is not inside the store" % display(path[:200]))
+        raise StoreError(f"the path {display(path[:200])} is not inside the store")
     is_valid = kind in (ABSENT, FILE, DIRECTORY, SYMLINK) and mode <= 0o7777 and size < 1 << 62 and b"\0" not in link
     if not is_valid or any(offset + len(data) > size for offset, data in extents):
-        raise StoreError("the edit of %s is malformed" % display(path))
+        raise StoreError(f"the edit of {display(path)} is malformed")
     entry = Entry(kind, mode, uid, gid, seconds * _NS_PER_S + nanoseconds, size, link if kind == SYMLINK else b"")
     return Edit(path, entry, extents, link if kind == FILE else b"")
 
@@ -87,7 +88,7 @@ def encode_update(edits: Iterable[Edit]) -> bytes:
     return pack_fields(map(encode_edit, edits))
 
 
-def decode_update(update: bytes) -> List[Edit]:
+def decode_update(update: bytes) -> list[Edit]:
     """Reverse `encode_update`."""
     return [decode_edit(record) for record in unpack_fields(update)]
 
@@ -108,7 +109,7 @@ def display(path: bytes) -> str:
     return text if text.isprintable() else text.encode("unicode_escape").decode()
 
 
-def describe_edits(edits: Iterable[Edit], content_bytes_max: int = 4 << 20) -> Iterator[Tuple[str, bytes]]:
+def describe_edits(edits: Iterable[Edit], content_bytes_max: int = 4 << 20) -> Iterator[tuple[str, bytes]]:
     """Yield a label and a value for the metadata of each path, and for the bytes written to each file.
 
     Bytes beyond `content_bytes_max` in one file are represented by their digest.
@@ -123,8 +124,8 @@ def describe_edits(edits: Iterable[Edit], content_bytes_max: int = 4 << 20) -> I
         if len(content) == content_bytes_max:
             content += b" ... sha256 " + rest.hexdigest().encode()
         if content:
-            yield "file %s" % display(path), bytes(content)
-        yield "file %s (metadata)" % display(path), _describe_entry(edit.entry, edit.source)
+            yield f"file {display(path)}", bytes(content)
+        yield f"file {display(path)} (metadata)", _describe_entry(edit.entry, edit.source)
 
 
 def _describe_entry(entry: Entry, source: bytes) -> bytes:

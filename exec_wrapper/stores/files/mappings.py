@@ -9,29 +9,29 @@ Source: inotify(7), "Limitations and caveats"; proc_pid_maps(5).
 import os
 import re
 import stat
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, Dict, Iterable, Iterator, Set, Tuple
 
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, FileTree
 
 _WRITABLE = re.compile(rb"^(\S+) .w.s \S+ \S+ (\d+) +(/.*)$", re.MULTILINE)
 
 
-def _mappings(process_id: int) -> Iterator[Tuple[str, int, bytes]]:
+def _mappings(process_id: int) -> Iterator[tuple[str, int, bytes]]:
     """Yield the link in /proc, the inode number and the path of each shared and writable mapping of a process."""
     with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        place = "/proc/%d" % process_id
+        place = f"/proc/{process_id}"
         text = Path(place, "maps").read_bytes()
         for thread in () if text else os.listdir(place + "/task"):  # The first thread may have exited.
             with suppress(FileNotFoundError, ProcessLookupError):
                 if text := Path(place := "/proc/" + thread, "maps").read_bytes():
                     break
         for area, inode, path in _WRITABLE.findall(text):
-            yield "%s/map_files/%s" % (place, area.decode()), int(inode), path.replace(b"\\012", b"\n")
+            yield f"{place}/map_files/{area.decode()}", int(inode), path.replace(b"\\012", b"\n")
 
 
-def mapped_paths(process_id: int) -> Dict[str, str]:
+def mapped_paths(process_id: int) -> dict[str, str]:
     """Return the files that a process has mapped as shared and writable, by their links in /proc."""
     return {link: os.fsdecode(path) for link, _, path in _mappings(process_id)}
 
@@ -46,7 +46,7 @@ def process_ids() -> Iterable[int]:
     return map(int, filter(str.isdigit, os.listdir("/proc")))
 
 
-def _mappings_in(tree: FileTree) -> Set[Tuple[int, bytes]]:
+def _mappings_in(tree: FileTree) -> set[tuple[int, bytes]]:
     """Return the inode number and the relative path of each such mapping in a tree, by any process."""
     prefix = os.path.join(os.path.realpath(tree.absolute(b"")), b"")
     found = ((inode, path) for process in process_ids() for _, inode, path in _mappings(process))
@@ -66,11 +66,11 @@ class MappedFiles:
         """`count` returns a number that changes after each new mapping, and is 0 before the first."""
         self._tree, self._count = tree, count
         self._seen_count = 0
-        self.paths: Set[bytes] = set()
-        self._unnamed: Set[int] = set()
+        self.paths: set[bytes] = set()
+        self._unnamed: set[int] = set()
         """The inodes that are mapped under a name that is gone. A hard link can give them another."""
 
-    def read(self, doubts: Iterable[bytes]) -> Set[bytes]:
+    def read(self, doubts: Iterable[bytes]) -> set[bytes]:
         """Return the files that are mapped, or were at the last call. `doubts` are the paths that have had events."""
         count, earlier = self._count(), self.paths
         # Renaming a file or ending its mapping causes an event.
@@ -83,7 +83,7 @@ class MappedFiles:
             self._seen_count, self.paths = count, named | self._find_unnamed([b""])
         return earlier | self.paths
 
-    def _find_unnamed(self, tops: Iterable[bytes]) -> Set[bytes]:
+    def _find_unnamed(self, tops: Iterable[bytes]) -> set[bytes]:
         """Return the present paths of those inodes, at or below `tops`."""
         found, paths = set(), list(tops) if self._unnamed else []
         for path in paths:

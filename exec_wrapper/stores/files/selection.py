@@ -8,9 +8,10 @@ import fnmatch
 import glob
 import os
 import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Iterator, List, Mapping, Sequence
+from typing import Any
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, StoreSpec
@@ -79,11 +80,11 @@ class Selection:
         """Whether `state_exclude` keeps a path from being state."""
         return path.startswith(self.path + "/") and not self.holds(path)
 
-    def tops(self) -> List[str]:
+    def tops(self) -> list[str]:
         """Return the paths at or below which all of the state is. They need not exist."""
         return [self.path, *(self.path + suffix for suffix in SQLITE_SUFFIXES if self.only)]
 
-    def excluded_patterns(self) -> List[str]:
+    def excluded_patterns(self) -> list[str]:
         """Return the patterns of `state_exclude` as absolute paths."""
         return [self.path + pattern for pattern in self.patterns if pattern.startswith("/")]
 
@@ -93,7 +94,7 @@ class Selection:
             yield from (path for path in glob.iglob(pattern) if self.excludes(path) and os.path.realpath(path) == path)
 
 
-def selections(description: Description) -> List[Selection]:
+def selections(description: Description) -> list[Selection]:
     """Return the file stores of a service that runs on this file system, under their real paths."""
     found = []
     for options in (spec.options for spec in description.stores if spec.kind == "files"):
@@ -102,7 +103,7 @@ def selections(description: Description) -> List[Selection]:
     return found
 
 
-def shim_patterns(stores: Sequence[Selection]) -> List[str]:
+def shim_patterns(stores: Sequence[Selection]) -> list[str]:
     """Return the stores' paths for the shim's page, and then the excluded ones, each followed by `!`."""
     excluded = [pattern + "!" for store in stores for pattern in store.excluded_patterns()]
     return [*(path for store in stores for path in store.tops()), *excluded]
@@ -122,10 +123,10 @@ def with_single_files(description: Description) -> Description:
         own = (description.state_directory, description.shim_path, DESCRIPTION_PATH)
         if any(path.parent in Path(place).parents for place in own) or (path.parent / "etc/hosts").exists():
             raise UsageError(
-                "the state file %s is in a directory of the system; move it to a directory of the service" % path
+                f"the state file {path} is in a directory of the system; move it to a directory of the service"
             )
         if spec.options.get("exclude"):
-            raise UsageError("%s is a file, so state_exclude cannot name a path in it; remove that path" % path)
+            raise UsageError(f"{path} is a file, so state_exclude cannot name a path in it; remove that path")
         return replace(spec, options={**spec.options, "is_file": True})
 
     return replace(description, stores=[marked(spec) if spec.kind == "files" else spec for spec in description.stores])

@@ -3,8 +3,8 @@
 import itertools
 import os
 import shutil
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Dict, Iterable, List, Sequence, Set
 
 from exec_wrapper.stores.files.edits import ABSENT, FILE, NO_ENTRY, Edit, Entry, parent_of
 from exec_wrapper.stores.files.tree import closing_descriptor, write_content
@@ -16,9 +16,9 @@ class Shadow:
     def __init__(self, directory: Path) -> None:
         """Start empty; `directory` is deleted and created again."""
         self._directory = directory
-        self._entries: Dict[bytes, Entry] = {}
-        self._children: Dict[bytes, Set[bytes]] = {}
-        self._copies: Dict[bytes, str] = {}
+        self._entries: dict[bytes, Entry] = {}
+        self._children: dict[bytes, set[bytes]] = {}
+        self._copies: dict[bytes, str] = {}
         self._numbers = itertools.count()
         self.delete()
         directory.mkdir(0o700, parents=True)
@@ -58,7 +58,7 @@ class Shadow:
         path, is_new = edit.path, edit.path not in self._copies
         if edit.entry.kind == FILE and (edit.extents or edit.entry.size != self.entry(path).size or is_new):
             if is_new:
-                self._copies[path] = "%s/%d" % (self._directory, next(self._numbers))
+                self._copies[path] = f"{self._directory}/{next(self._numbers)}"
             flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
             with closing_descriptor(os.open(self._copies[path], flags, 0o600)) as descriptor:
                 write_content(descriptor, edit)
@@ -67,7 +67,7 @@ class Shadow:
 
     def _remove(self, top: bytes) -> None:
         self._children.get(parent_of(top), set()).discard(top)
-        stack: List[bytes] = [top]
+        stack: list[bytes] = [top]
         while stack:
             path = stack.pop()
             self._entries.pop(path, None)

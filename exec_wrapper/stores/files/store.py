@@ -10,9 +10,10 @@ A path that may have changed is a *doubt*, with one of the levels in `watch`. Th
 import logging
 import os
 import shutil
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, NoReturn, Optional, Sequence, Set, Tuple
+from typing import Any, NamedTuple, NoReturn
 from urllib.parse import quote
 
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
@@ -63,7 +64,7 @@ _notes = logging.getLogger(NOTES_LOGGER)
 def make_store(name: str, options: Mapping[str, Any], scratch: Path) -> "FileStore":
     """Return the store for the options of a `Selection`."""
     if "path" not in options:
-        raise StoreError("store %r needs the option `path`" % name)
+        raise StoreError(f"store {name!r} needs the option `path`")
     selection, shadow = Selection(options), scratch / ("shadow-" + quote(name, ""))
     return FileStore(name, Path(selection.directory), shadow, selection.patterns, only=selection.only)
 
@@ -71,9 +72,9 @@ def make_store(name: str, options: Mapping[str, Any], scratch: Path) -> "FileSto
 class _Difference(NamedTuple):
     """The paths at which the live tree differs from the shadow."""
 
-    entries: Dict[bytes, Entry]
+    entries: dict[bytes, Entry]
     """The live entries."""
-    ranges: Dict[bytes, List[Range]]
+    ranges: dict[bytes, list[Range]]
 
 
 class FileStore:
@@ -86,7 +87,7 @@ class FileStore:
         shadow_directory: Path,
         exclude: Sequence[str] = (),
         change_bytes_max: int = CHANGE_BYTES_MAX,
-        file_watches_max: Optional[int] = None,
+        file_watches_max: int | None = None,
         only: str = "",
     ) -> None:
         """`shadow_directory` is outside `path`, and is deleted by `open` and `close`. See `FileWatch`, `Exclusions`."""
@@ -95,27 +96,27 @@ class FileStore:
         self.exclusions = Exclusions(exclude, only)
         self.drops_excluded = False
         """Whether a snapshot's excluded paths are left out with a note to the operator, instead of being refused."""
-        self.writer: Optional[Tuple[int, int]] = None
+        self.writer: tuple[int, int] | None = None
         """The user and group that get the paths which `load` adds to a directory of root."""
-        self.write_log: Optional[WriteLog] = None
+        self.write_log: WriteLog | None = None
         """The service's writes, from the next `open` on. Without it, they are found by comparing files in full."""
         self._tree = FileTree(path, self.exclusions)
         self._mapped = MappedFiles(self._tree, lambda: self.write_log.mapping_count if self.write_log else 0)
         self._shadow_directory = shadow_directory
         self._change_bytes_max = change_bytes_max
-        self._opened: Optional[Tuple[FileWatch, Shadow, WrittenBlocks]] = None
-        self._doubts: Dict[bytes, int] = {}
+        self._opened: tuple[FileWatch, Shadow, WrittenBlocks] | None = None
+        self._doubts: dict[bytes, int] = {}
         """Events that were read during `apply` but not caused by it."""
-        self._unsynced: Set[bytes] = set()
+        self._unsynced: set[bytes] = set()
         """The paths that may have changed since the last `flush`."""
-        self._set_back: Set[bytes] = set()
+        self._set_back: set[bytes] = set()
 
     def open(self) -> None:
         """Copy the current content to the shadow, and start watching for changes."""
         self.close()
         root, shadow = self._tree.root.resolve(), self._shadow_directory.resolve()
         if root == shadow or root in shadow.parents or shadow in root.parents:
-            raise StoreError("store %r: %s overlaps the wrapper's own directory %s" % (self.name, root, shadow))
+            raise StoreError(f"store {self.name!r}: {root} overlaps the wrapper's own directory {shadow}")
         with self._reporting():
             self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
             empty_shadow = Shadow(self._shadow_directory)
@@ -152,7 +153,7 @@ class FileStore:
             difference = self._compare(doubts)
             return self._accept(difference) if difference.entries else _NO_CHANGE
 
-    def set_times(self, times_s: Mapping[Tuple[int, int, int], int]) -> None:
+    def set_times(self, times_s: Mapping[tuple[int, int, int], int]) -> None:
         """Set the modification times of files that have changed since the last capture, by device, inode and owner."""
         self._doubts = self._take_doubts()
         with self._reporting():
@@ -188,14 +189,14 @@ class FileStore:
         """Undo what has changed since the last capture. Unlike `capture` and `apply`, this needs no free space."""
         with self._reporting():
             if not self._revert(self._compare(self._take_doubts())):
-                raise StoreError("store %r cannot be restored from its shadow" % self.name)
+                raise StoreError(f"store {self.name!r} cannot be restored from its shadow")
 
     def apply(self, update: bytes) -> None:
         """Apply an update or undo data. Existing files keep their inodes, for processes that have them open."""
         edits = list(self._selected(decode_update(update)))
         sources = [edit.source for edit in edits if edit.source]
         if len(set(sources)) < len(sources) or any(self._shadow.entry(path).kind != FILE for path in sources):
-            raise StoreError("store %r: an update renames a file that does not exist" % self.name)
+            raise StoreError(f"store {self.name!r}: an update renames a file that does not exist")
         earlier = self._take_doubts()
         self._unsynced.update(edit.path for edit in edits)
         with self._reporting():
@@ -219,7 +220,7 @@ class FileStore:
             self._doubts.pop(edit.path, None)
         _merge(self._doubts, earlier)
 
-    def take_undone_databases(self) -> Set[str]:
+    def take_undone_databases(self) -> set[str]:
         """Return the SQLite databases whose open connections may have cached an undone write, once, as real paths."""
         paths, self._set_back = self._set_back, set()
         return {os.fsdecode(os.path.realpath(self._tree.absolute(path))) for path in paths}
@@ -251,11 +252,11 @@ class FileStore:
         with self._replacing():
             self._tree.replace(self._selected(map(decode_edit, records)))
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         """Return the written bytes and the metadata of each changed path."""
         return list(describe_edits(decode_update(update)))
 
-    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[tuple[str, bytes]]:
         """Yield the content and the metadata of each path."""
         return describe_edits(map(decode_edit, records))
 
@@ -264,7 +265,7 @@ class FileStore:
         with self._reporting():
             path.mkdir(parents=True, exist_ok=True)
             if any(path.iterdir()):
-                raise StoreError("store %r: %s is not empty; name a new directory" % (self.name, path))
+                raise StoreError(f"store {self.name!r}: {path} is not empty; name a new directory")
             shutil.copymode(self._tree.root, path)
             FileTree(path, Exclusions(())).replace(self._tree.read_edits())
 
@@ -286,17 +287,17 @@ class FileStore:
                 database = name.removesuffix(WAL_SUFFIX)
                 has_log = entry.kind == FILE and database != name and self._tree.is_log(name)
                 if has_log and is_database(self._tree, database) and not merge_log(self._tree, database):
-                    raise StoreError("store %r: the log of %s cannot be merged" % (self.name, display(database)))
+                    raise StoreError(f"store {self.name!r}: the log of {display(database)} cannot be merged")
 
     # ── capturing ──
 
-    def _take_doubts(self) -> Dict[bytes, int]:
+    def _take_doubts(self) -> dict[bytes, int]:
         """Return and forget the paths that may have changed, each with its level of doubt."""
         doubts, self._doubts = self._doubts, {}
         _merge(doubts, self._read_doubts())
         return doubts
 
-    def _read_doubts(self) -> Dict[bytes, int]:
+    def _read_doubts(self) -> dict[bytes, int]:
         doubts = self._written.read_doubts()
         return {**doubts, **dict.fromkeys(self._mapped.read(doubts), CONTENT)}
 
@@ -332,7 +333,7 @@ class FileStore:
                 difference.entries[path] = entry
         return difference
 
-    def _merge_logs(self, logs: Iterable[bytes]) -> List[bytes]:
+    def _merge_logs(self, logs: Iterable[bytes]) -> list[bytes]:
         """Merge the logs that SQLite has written into their databases; return the paths that this affects."""
         tree, affected = self._tree, []
         for log in logs:
@@ -355,10 +356,10 @@ class FileStore:
                 affected += [database, log, index]
         return [path for path in affected if not tree.exclusions.matches(path)]
 
-    def _read_entries(self, doubts: Mapping[bytes, int]) -> Tuple[Dict[bytes, Entry], Set[bytes]]:
+    def _read_entries(self, doubts: Mapping[bytes, int]) -> tuple[dict[bytes, Entry], set[bytes]]:
         """Return the live entries of all paths that may have changed, and the paths whose content must be compared."""
-        live: Dict[bytes, Entry] = {}
-        suspects: Set[bytes] = set()
+        live: dict[bytes, Entry] = {}
+        suspects: set[bytes] = set()
         for path in sorted(doubts):
             parent = parent_of(path)
             if path in live or (parent and live.get(parent, self._shadow.entry(parent)).kind != DIRECTORY):
@@ -374,7 +375,7 @@ class FileStore:
         live.pop(b"", None)
         return live, suspects
 
-    def _read_subtree(self, top: bytes, top_entry: Entry, live: Dict[bytes, Entry]) -> List[bytes]:
+    def _read_subtree(self, top: bytes, top_entry: Entry, live: dict[bytes, Entry]) -> list[bytes]:
         """Add to `live` every path from `top` down that exists or existed; return these paths."""
         live[top] = top_entry
         paths = [top]
@@ -402,7 +403,7 @@ class FileStore:
         edits = edits_between(old, new, difference.ranges, self._change_bytes_max)
         if edits is None:
             largest = display(self._tree.absolute(max(sorted(new.entries), key=lambda path: new.entries[path].size)))
-            self._reject(difference, "one request wrote more than %d bytes: %s" % (self._change_bytes_max, largest))
+            self._reject(difference, f"one request wrote more than {self._change_bytes_max} bytes: {largest}")
         undo = edits_between(new, old, difference.ranges, self._change_bytes_max)
         self._shadow.apply(edits)
         return Change(encode_update(edits), None if undo is None else encode_update(undo))
@@ -448,15 +449,15 @@ class FileStore:
                 yield edit
             elif self.exclusions.only:
                 raise StoreError(
-                    "the state has %s in the directory %s, which is a single file in this image; "
+                    f"the state has {display(edit.path)} in the directory "
+                    f"{display(self._tree.absolute(self.exclusions.only))}, which is a single file in this image; "
                     "add a [[file]] below that path to make it a directory"
-                    % (display(edit.path), display(self._tree.absolute(self.exclusions.only)))
                 )
             elif not self.drops_excluded:
                 raise StoreError(
-                    "the state has %s, which this image's state_exclude leaves out; to drop it, run "
+                    f"the state has {display(self._tree.absolute(edit.path))}, "
+                    "which this image's state_exclude leaves out; to drop it, run "
                     "`spare service upgrade`, or `spare service migrate` for a state file"
-                    % display(self._tree.absolute(edit.path))
                 )
             elif not self.exclusions.covers(parent_of(edit.path)):
                 left_out.add(edit.path)
@@ -536,9 +537,9 @@ class FileStore:
             yield
         except OSError as error:
             place = error.filename if isinstance(error.filename, (str, bytes)) else self._tree.root
-            raise StoreError("store %r: %s: %s" % (self.name, display(os.fsencode(place)), error.strerror)) from error
+            raise StoreError(f"store {self.name!r}: {display(os.fsencode(place))}: {error.strerror}") from error
 
 
-def _merge(doubts: Dict[bytes, int], more: Mapping[bytes, int]) -> None:
+def _merge(doubts: dict[bytes, int], more: Mapping[bytes, int]) -> None:
     for path, doubt in more.items():
         doubts[path] = max(doubt, doubts.get(path, 0))

@@ -5,9 +5,9 @@ import errno
 import os
 import shutil
 import stat
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterable, Iterator, List, Sequence, Set, Tuple
 
 from exec_wrapper.stores.files.edits import (
     ABSENT,
@@ -51,7 +51,7 @@ class FileTree:
         self.exclusions = exclusions
         self._prefix = os.fsencode(root) + b"/"
         self._is_import = is_import
-        self.logged: Set[bytes] = set()
+        self.logged: set[bytes] = set()
         """The SQLite databases whose logs are empty. Those logs and their indexes read as absent."""
 
     # ── reading: the caller guarantees that no directory in `path` is a symbolic link ──
@@ -60,7 +60,7 @@ class FileTree:
         """Return the path for system calls."""
         return self._prefix + path
 
-    def children(self, directory: bytes) -> List[bytes]:
+    def children(self, directory: bytes) -> list[bytes]:
         """Return the paths in a directory, sorted."""
         paths = (join(directory, name) for name in sorted(os.listdir(self._prefix + directory)))
         return [path for path in paths if not self.exclusions.matches(path) and not self._is_merged(path)]
@@ -129,7 +129,7 @@ class FileTree:
         with closing_descriptor(self.open_file(path)) as descriptor:
             return os.read(descriptor, size)
 
-    def walk(self) -> Iterator[Tuple[bytes, Entry]]:
+    def walk(self) -> Iterator[tuple[bytes, Entry]]:
         """Yield every path and its entry, depth first and sorted by name."""
         stack = self.children(b"")[::-1]
         while stack:
@@ -139,16 +139,16 @@ class FileTree:
             if entry.kind == DIRECTORY:
                 stack += self.children(path)[::-1]
 
-    def find_logs(self) -> List[bytes]:
+    def find_logs(self) -> list[bytes]:
         """Return the paths that are named like the log of an SQLite database."""
-        logs: List[bytes] = []
+        logs: list[bytes] = []
         for directory, children, names in os.walk(self._prefix):
             inner = directory[len(self._prefix) :]
             children[:] = [name for name in children if not self.exclusions.matches(join(inner, name))]
             logs += [join(inner, name) for name in names if name.endswith(WAL_SUFFIX)]
         return [path for path in logs if not self.exclusions.matches(path)]
 
-    def find_excluded(self) -> List[bytes]:
+    def find_excluded(self) -> list[bytes]:
         """Return the excluded paths whose directories are not excluded."""
         directories = [b"", *(path for path, entry in self.walk() if entry.kind == DIRECTORY)]
         paths = (join(directory, name) for directory in directories for name in os.listdir(self._prefix + directory))
@@ -166,7 +166,7 @@ class FileTree:
 
     def describe_unsupported(self, path: bytes, entry: Entry) -> str:
         """Return the message for an `UNSUPPORTED` entry."""
-        return "%s %s" % (display(self._prefix + path), entry.target.decode())
+        return f"{display(self._prefix + path)} {entry.target.decode()}"
 
     # ── writing: paths come from other domains, so every directory on the way is checked ──
 
@@ -196,7 +196,7 @@ class FileTree:
     def replace(self, edits: Iterable[Edit]) -> None:
         """Make the tree equal to a snapshot. Excluded paths stay, unless their directory is removed."""
         self.logged.clear()
-        written: Set[bytes] = set()
+        written: set[bytes] = set()
         directories = [b""]
         for edit in edits:
             self.write(edit, is_fresh=edit.path not in written)
@@ -222,7 +222,7 @@ class FileTree:
                 try:
                     descriptor = os.open(name, _DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=outer)
                 except (FileNotFoundError, NotADirectoryError) as error:
-                    raise StoreError("%s is not inside a directory of %s" % (display(path), self.root)) from error
+                    raise StoreError(f"{display(path)} is not inside a directory of {self.root}") from error
         return descriptor
 
     def _keep_or_remove(self, parent: int, name: bytes, edit: Edit, is_fresh: bool) -> bool:
@@ -234,11 +234,11 @@ class FileTree:
         if stat.S_ISDIR(status.st_mode):
             if edit.entry.kind == DIRECTORY:
                 return True
-            shutil.rmtree("/proc/self/fd/%d/%s" % (parent, os.fsdecode(name)))  # `dir_fd` needs Python 3.11.
+            shutil.rmtree(f"/proc/self/fd/{parent}/{os.fsdecode(name)}")  # `dir_fd` needs Python 3.11.
             self.logged -= {path for path in self.logged if path.startswith(edit.path + b"/")}
         elif stat.S_ISREG(status.st_mode) and edit.entry.kind == FILE and not is_fresh:
             if status.st_nlink > 1:
-                raise StoreError("%s has several hard links" % display(self._prefix + edit.path))
+                raise StoreError(f"{display(self._prefix + edit.path)} has several hard links")
             return True
         else:
             os.unlink(name, dir_fd=parent)
@@ -286,7 +286,7 @@ def _set_permissions(descriptor: int, entry: Entry) -> None:
     os.fchmod(descriptor, entry.mode)
 
 
-def _attributes(path: bytes) -> List[str]:
+def _attributes(path: bytes) -> list[str]:
     """Return the extended attributes that a service can set. Security labels belong to the host."""
     try:
         names = os.listxattr(path, follow_symlinks=False)

@@ -11,8 +11,8 @@ import os
 import struct
 import time
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Dict, Iterator, Optional, Tuple
 
 from exec_wrapper.stores.files.edits import display, join
 from exec_wrapper.stores.files.tree import FileTree
@@ -26,7 +26,7 @@ CLOSED: the file was open for writing. A write through a memory mapping causes n
 CONTENT: the bytes of a file, or everything below a directory.
 """
 
-EventCounts = Dict[Tuple[bool, int], int]
+EventCounts = dict[tuple[bool, int], int]
 """How often a path has had each event, by whether its directory has reported it, and by the event's mask."""
 
 _MODIFY, _ATTRIB, _CLOSE_WRITE, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x2, 0x4, 0x8, 0x40, 0x80, 0x100, 0x200
@@ -62,21 +62,21 @@ class FileWatch:
     rename itself reports both paths as possibly changed.
     """
 
-    def __init__(self, tree: FileTree, file_watches_max: Optional[int] = None) -> None:
+    def __init__(self, tree: FileTree, file_watches_max: int | None = None) -> None:
         """`file_watches_max` defaults to a share of the kernel's limit."""
         self._tree = tree
         if file_watches_max is None:
             file_watches_max = int(_WATCHES_MAX.read_text()) // _SHARE_OF_WATCHES
         self._file_watches_max = file_watches_max
-        self._files: Dict[int, bytes] = {}
-        self._file_watches: Dict[bytes, int] = {}
-        self._polled: Dict[bytes, Optional[Tuple[int, int]]] = {}
+        self._files: dict[int, bytes] = {}
+        self._file_watches: dict[bytes, int] = {}
+        self._polled: dict[bytes, tuple[int, int] | None] = {}
         """The `_version` of each file that has no watch."""
-        self._directories: Dict[int, bytes] = {}
+        self._directories: dict[int, bytes] = {}
         self._descriptor = _LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         if self._descriptor < 0:
             reason = os.strerror(ctypes.get_errno())
-            raise StoreError("cannot watch %s: %s; raise fs.inotify.max_user_instances" % (tree.root, reason))
+            raise StoreError(f"cannot watch {tree.root}: {reason}; raise fs.inotify.max_user_instances")
 
     def add(self, directory: bytes) -> None:
         """Watch a directory. Call this before listing the directory, so that no change is missed."""
@@ -116,7 +116,7 @@ class FileWatch:
             del self._files[watch]
             _LIBC.inotify_rm_watch(self._descriptor, watch)
 
-    def _version(self, path: bytes) -> Optional[Tuple[int, int]]:
+    def _version(self, path: bytes) -> tuple[int, int] | None:
         """Return a value that each change of a file alters, or None if the last change is too recent for that."""
         try:
             status = os.lstat(self._tree.absolute(path))
@@ -131,10 +131,10 @@ class FileWatch:
         if watch < 0:
             number = ctypes.get_errno()
             reason = "raise fs.inotify.max_user_watches" if number == errno.ENOSPC else os.strerror(number)
-            raise StoreError("cannot watch %s: %s" % (display(path), reason))
+            raise StoreError(f"cannot watch {display(path)}: {reason}")
         self._directories[watch] = directory
 
-    def read(self, counts: Optional[Dict[bytes, EventCounts]] = None) -> Dict[bytes, int]:
+    def read(self, counts: dict[bytes, EventCounts] | None = None) -> dict[bytes, int]:
         """Return the paths that may have changed since the last call, each with its level of doubt.
 
         After an event queue overflow the result includes the empty path, which stands for the whole tree. The
@@ -162,13 +162,13 @@ class FileWatch:
         """Remove all watches."""
         os.close(self._descriptor)
 
-    def _record(self, doubts: Dict[bytes, int], watch: int, mask: int, name: bytes) -> Optional[bytes]:
+    def _record(self, doubts: dict[bytes, int], watch: int, mask: int, name: bytes) -> bytes | None:
         """Add the doubt of an event. Return its path, if it concerns one below the top."""
         directory = self._directories.get(watch)
         if mask & _OVERFLOW:
             doubts[b""] = CONTENT
         elif mask & (_DELETE_SELF | _MOVE_SELF) and directory == b"":
-            raise UnsupportedChange("%s, the directory of a store, was moved or removed" % self._tree.root)
+            raise UnsupportedChange(f"{self._tree.root}, the directory of a store, was moved or removed")
         elif mask & _IGNORED:
             self._directories.pop(watch, None)
             self._files.pop(watch, None)

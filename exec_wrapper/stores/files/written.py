@@ -31,9 +31,10 @@ Source: inotify(7), "Limitations and caveats"; mmap(2), "Timestamps changes for 
 import mmap
 import os
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Dict, List, NamedTuple, Optional, Protocol, Sequence, Set, Tuple
+from typing import NamedTuple, Protocol
 
 from exec_wrapper.stores.files.diff import Files, Range, changed_ranges
 from exec_wrapper.stores.files.edits import parent_of
@@ -44,7 +45,7 @@ TRACKED_BYTES_MIN = 64 << 10
 """A smaller file is always compared in full. As in preload/writes.c."""
 _CANDIDATES_MAX = 4096
 
-Identity = Tuple[int, int]
+Identity = tuple[int, int]
 """The device and the inode number of a file."""
 
 
@@ -63,7 +64,7 @@ class WriteLog(Protocol):
     def mapping_count(self) -> int:
         """See `MappedFiles`."""
 
-    def logged_writes(self, first: int) -> List[Tuple[Identity, Range]]:
+    def logged_writes(self, first: int) -> list[tuple[Identity, Range]]:
         """Return writes from the number `first` on that have ended. Any may be missing."""
 
 
@@ -84,17 +85,17 @@ class WrittenBlocks:
     unread events or its time has a fraction.
     """
 
-    def __init__(self, tree: FileTree, watch: FileWatch, log: Optional[WriteLog], scratch: Path) -> None:
+    def __init__(self, tree: FileTree, watch: FileWatch, log: WriteLog | None, scratch: Path) -> None:
         """`scratch` is a directory outside the tree. Only files on its file system are tracked."""
         self._tree, self._watch, self._scratch = tree, watch, scratch
         self._log = log if log and watch.add_separator(log.touched_path) else None
         self._first = log.write_count if log else 0
-        self._known: Dict[Identity, List[Writes]] = {}
+        self._known: dict[Identity, list[Writes]] = {}
         """The writes whose events the next reading must have."""
-        self._tracked: Dict[bytes, Tuple[Identity, List[Range]]] = {}
-        self._candidates: Set[Identity] = set()
+        self._tracked: dict[bytes, tuple[Identity, list[Range]]] = {}
+        self._candidates: set[Identity] = set()
         """Files that have had a known write. For others, starting to track is not worth writing them back."""
-        self._is_suitable: Optional[bool] = None
+        self._is_suitable: bool | None = None
 
     def announce(self, path: bytes, writes: Writes) -> None:
         """Say what this process is about to do with a file. Call `read_doubts` shortly before and after that."""
@@ -107,12 +108,12 @@ class WrittenBlocks:
         """Stop tracking a file. The caller does this for all paths below a directory that may have changed."""
         self._tracked.pop(path, None)
 
-    def read_doubts(self) -> Dict[bytes, int]:
+    def read_doubts(self) -> dict[bytes, int]:
         """Like `FileWatch.read`. Stop tracking each file whose events are not those of its known writes."""
         known, self._known = self._known, {}
         for identity, written in self._log.logged_writes(self._first) if self._log else ():
             known.setdefault(identity, []).append(Writes([written], 1, 1))
-        events: Dict[bytes, EventCounts] = {}
+        events: dict[bytes, EventCounts] = {}
         doubts = self._watch.read(events)
         self._first = self._log.write_count if self._log else 0
         if b"" in doubts:  # Events were lost.
@@ -124,7 +125,7 @@ class WrittenBlocks:
         self._candidates.update(known)
         return doubts
 
-    def changed_ranges(self, shadow: Files, path: bytes, size: int) -> List[Range]:
+    def changed_ranges(self, shadow: Files, path: bytes, size: int) -> list[Range]:
         """Like `diff.changed_ranges`. The caller must then make the shadow equal the file, or replace the file."""
         identity, ranges = self._tracked.pop(path, (None, None))
         if size < TRACKED_BYTES_MIN:

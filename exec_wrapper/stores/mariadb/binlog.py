@@ -9,8 +9,9 @@ import os
 import re
 import struct
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Callable, Dict, FrozenSet, Iterable, Iterator, List, NamedTuple, Optional, Sequence, Tuple, Union
+from typing import NamedTuple
 
 from exec_wrapper.stores.sql_records import text
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
@@ -54,18 +55,18 @@ class Rows(NamedTuple):
     """The column types: the table map without its table id and names."""
     kind: int
     checks_foreign_keys: bool
-    images: List[bytes]
+    images: list[bytes]
     """For `UPDATE`, the old and the new image of each row alternate.
 
     Empty if only some columns were logged.
     """
-    omitted: FrozenSet[int] = frozenset()
+    omitted: frozenset[int] = frozenset()
     """The positions of unlogged columns. The cause is a session's `binlog_row_image`, or see `mariadb.generated`."""
     padded_images: Sequence[bytes] = ()
     """The images with NULL in those positions, unless the old and the new image of a row have different columns."""
 
 
-Event = Union[Rows, bytes]
+Event = Rows | bytes
 """Rows, or the text of a statement that is not logged as rows."""
 
 
@@ -89,38 +90,38 @@ class BinlogReader:
 
     def file_at(self, position: int) -> Path:
         """Return the file that contains a position."""
-        return self.path.with_suffix(".%06d" % (position // LOG_FILE_SPAN))
+        return self.path.with_suffix(f".{position // LOG_FILE_SPAN:06d}")
 
     def file_bytes_since(self, position: int) -> int:
         """Return the size of the finished files from `position` on. Each start of the server finishes a file early."""
         starts = range(position - position % LOG_FILE_SPAN, self.position - self._offset, LOG_FILE_SPAN)
         return sum(file.stat().st_size for file in map(self.file_at, starts) if file.exists())
 
-    def read_between(self, start: int, end: int) -> List[Event]:
+    def read_between(self, start: int, end: int) -> list[Event]:
         """Return what was logged between two positions. The server may have crashed and started a new file there."""
-        events: List[Event] = []
+        events: list[Event] = []
         while start < end:
             offset = start % LOG_FILE_SPAN
             with self.file_at(start).open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
                 if size < offset:
-                    raise StoreError("%s is truncated" % file.name)
+                    raise StoreError(f"{file.name} is truncated")
                 file.seek(offset)
                 events += self._parse(_split_events(file.read(min(size, end - start))))
             start += LOG_FILE_SPAN - offset + _FIRST_EVENT_OFFSET
         return events
 
-    def read(self) -> List[Event]:
+    def read(self) -> list[Event]:
         """Return what was committed since the last call."""
         if os.stat(self.path).st_size == self._offset:
             return []
         return self._parse(list(self._events()))
 
-    def _parse(self, events: Iterable[Tuple[int, bytes]]) -> List[Event]:
-        committed: List[Event] = []
-        pending: List[Event] = []
-        savepoints: Dict[bytes, int] = {}
-        tables: Dict[bytes, Tuple[bytes, bytes, bytes]] = {}
+    def _parse(self, events: Iterable[tuple[int, bytes]]) -> list[Event]:
+        committed: list[Event] = []
+        pending: list[Event] = []
+        savepoints: dict[bytes, int] = {}
+        tables: dict[bytes, tuple[bytes, bytes, bytes]] = {}
         for kind, body in events:
             if kind == _TABLE_MAP:
                 tables[body[:6]] = _parse_table_map(body)
@@ -135,7 +136,7 @@ class BinlogReader:
                 self._follow(statement, committed, pending, savepoints)
         return committed + pending
 
-    def _events(self) -> Iterator[Tuple[int, bytes]]:
+    def _events(self) -> Iterator[tuple[int, bytes]]:
         with self.path.open("rb") as file:
             file.seek(self._offset)
             data = file.read()
@@ -147,7 +148,7 @@ class BinlogReader:
             self._offset += _HEADER.size + len(body)
             yield kind, body
 
-    def _follow(self, statement: bytes, committed: List[Event], pending: List[Event], marks: Dict[bytes, int]) -> None:
+    def _follow(self, statement: bytes, committed: list[Event], pending: list[Event], marks: dict[bytes, int]) -> None:
         """Apply a logged statement to the pending and committed events, honoring rollbacks and savepoints.
 
         If a transaction also changed a MyISAM table, MariaDB logs its rolled-back rows, followed by the rollback. The
@@ -168,7 +169,7 @@ class BinlogReader:
             committed.append(statement)
 
 
-def _split_events(data: bytes) -> Iterator[Tuple[int, bytes]]:
+def _split_events(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the type and the body of each complete event."""
     start = 0
     while start + _HEADER.size <= len(data):
@@ -201,7 +202,7 @@ def build_events(database: bytes, rows: Rows) -> bytes:
     return b"".join(_HEADER.pack(1, kind, 1, _HEADER.size + len(body), 0, 0) + body for kind, body in bodies)
 
 
-def parse_columns(layout: bytes) -> List[Column]:
+def parse_columns(layout: bytes) -> list[Column]:
     """Return the columns of a table map."""
     count, start = _packed_integer(layout, 0)
     _, offset = _packed_integer(layout, start + count)
@@ -213,11 +214,11 @@ def parse_columns(layout: bytes) -> List[Column]:
     return columns
 
 
-def split_image(columns: List[Column], data: bytes, start: int = 0) -> Tuple[List[Optional[bytes]], int]:
+def split_image(columns: list[Column], data: bytes, start: int = 0) -> tuple[list[bytes | None], int]:
     """Return the values of the row image at `start`, and where it ends."""
     offset = start + (len(columns) + 7) // 8
     nulls = int.from_bytes(data[start:offset], "little")
-    values: List[Optional[bytes]] = []
+    values: list[bytes | None] = []
     for index, (_, size, prefix) in enumerate(columns):
         if nulls >> index & 1:
             values.append(None)
@@ -228,7 +229,7 @@ def split_image(columns: List[Column], data: bytes, start: int = 0) -> Tuple[Lis
     return values, offset
 
 
-def render_value(column: Column, value: Optional[bytes]) -> bytes:
+def render_value(column: Column, value: bytes | None) -> bytes:
     """Format a value for display: integers, times and strings as text, everything else in hexadecimal."""
     if value is None:
         return b"NULL"
@@ -266,10 +267,10 @@ def _column(column_type: int, metadata: bytes) -> Column:
     if column_type == _STRING:
         # Bits 8 and 9 of the maximum length are stored, inverted, in the type byte.
         return Column(column_type, prefix=1 if metadata[0] & 0x30 == 0x30 else 2)
-    raise UnsupportedChange("MariaDB logged a column of the unknown type %d" % column_type)
+    raise UnsupportedChange(f"MariaDB logged a column of the unknown type {column_type}")
 
 
-def _parse_table_map(body: bytes) -> Tuple[bytes, bytes, bytes]:
+def _parse_table_map(body: bytes) -> tuple[bytes, bytes, bytes]:
     table_start = 8 + body[8] + 2
     layout_start = table_start + body[table_start] + 2
     return body[9 : table_start - 1], body[table_start + 1 : layout_start - 1], body[layout_start:]
@@ -296,7 +297,7 @@ def _parse_rows(table: bytes, layout: bytes, kind: int, body: bytes) -> Rows:
     return Rows(table, layout, kind, checks_foreign_keys, images)
 
 
-def _padded_images(columns: List[Column], omitted: FrozenSet[int], body: bytes, offset: int) -> Iterator[bytes]:
+def _padded_images(columns: list[Column], omitted: frozenset[int], body: bytes, offset: int) -> Iterator[bytes]:
     """Yield the images in an event's body, with NULL for the `omitted` columns.
 
     An image is a bitmap of its NULL values, followed by the other values. So only the bitmap grows.
@@ -316,7 +317,7 @@ def _parse_query(body: bytes) -> bytes:
     return body[13 + status_bytes + database_bytes + 1 :]
 
 
-def _packed_integer(data: bytes, offset: int) -> Tuple[int, int]:
+def _packed_integer(data: bytes, offset: int) -> tuple[int, int]:
     """Return a length-encoded integer and its end offset. With at most 4096 columns, it has at most three bytes."""
     if data[offset] < 251:
         return data[offset], offset + 1

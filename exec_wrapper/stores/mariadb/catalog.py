@@ -3,7 +3,7 @@
 import os
 import re
 import struct
-from typing import Dict, List, NamedTuple, Optional, Set, Tuple
+from typing import NamedTuple
 
 import pymysql
 
@@ -82,8 +82,8 @@ class Table(NamedTuple):
     engine: bytes
     file: bytes
     """The start of the names of its files."""
-    columns: List[Column]
-    primary_key: List[bytes]
+    columns: list[Column]
+    primary_key: list[bytes]
     has_key: bool
     """Whether the primary key, or a unique key that takes its place, identifies each row."""
     has_hash_key: bool
@@ -92,7 +92,7 @@ class Table(NamedTuple):
     """The name of the `AUTO_INCREMENT` column, if there is one."""
 
     @property
-    def stored_generated(self) -> List[Column]:
+    def stored_generated(self) -> list[Column]:
         """The generated columns whose values are part of the rows."""
         return [column for column in self.columns if column.expression and not column.is_virtual]
 
@@ -100,15 +100,15 @@ class Table(NamedTuple):
 class Schema(NamedTuple):
     """The definitions in a database."""
 
-    options: List[bytes]
+    options: list[bytes]
     """The collation of the database, and its comment if it has one."""
-    tables: Dict[bytes, Table]
-    objects: List[bytes]
+    tables: dict[bytes, Table]
+    objects: list[bytes]
     """Kind, name, SQL mode, collation and `CREATE` statement of each routine, view and trigger, packed.
 
     No statement can create a view whose tables are missing. It has the kind `VIEW FILE`, and the lines of its file.
     """
-    unsupported: Dict[bytes, str]
+    unsupported: dict[bytes, str]
     """The tables that cannot be replicated, each with a message."""
 
     def supported(self) -> "Schema":
@@ -121,24 +121,24 @@ class Schema(NamedTuple):
 class Status(NamedTuple):
     """What changes with the rows, by table."""
 
-    counters: Dict[bytes, bytes]
+    counters: dict[bytes, bytes]
     """The next AUTO_INCREMENT value."""
-    row_counts: Dict[bytes, int]
+    row_counts: dict[bytes, int]
     """Only for the engines that keep an exact count."""
 
 
 class ForeignKeys(NamedTuple):
     """The foreign keys of a database. The binary log omits the rows that they change."""
 
-    tables: Set[bytes]
+    tables: set[bytes]
     """All parents and children."""
-    followers: Dict[bytes, Set[bytes]]
+    followers: dict[bytes, set[bytes]]
     """The children to which changes cascade, by parent."""
-    on_delete: Set[bytes]
+    on_delete: set[bytes]
     """The parents whose deletes cascade."""
-    on_update: Dict[bytes, Set[int]]
+    on_update: dict[bytes, set[int]]
     """The positions of the columns whose updates cascade, by parent."""
-    misfits: Set[Tuple[bytes, bytes]]
+    misfits: set[tuple[bytes, bytes]]
     """Each child and parent where the parent has no index that fits the key. The server cannot create them again."""
 
 
@@ -147,7 +147,7 @@ class Catalog:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._known: Dict[bytes, Table] = {}
+        self._known: dict[bytes, Table] = {}
 
     def schema(self) -> Schema:
         """Read all definitions."""
@@ -158,14 +158,14 @@ class Catalog:
         )
         if not options:
             database = text(self._connection.database)
-            raise UnsupportedChange("the database %s was dropped and not created again" % database)
+            raise UnsupportedChange(f"the database {database} was dropped and not created again")
         schema = Schema([option for option in options[0] if option], {}, [], {})
         listing = b"SELECT table_name, table_type FROM information_schema.tables%s AND table_type <> 'VIEW'" % _HERE
         for name, kind in sorted(self._connection.query(listing)):
             if kind == b"BASE TABLE":
                 schema.tables[name] = self.table(name)
             else:
-                message = "table %s is of type %s, which cannot be replicated" % (text(name), text(kind))
+                message = f"table {text(name)} is of type {text(kind)}, which cannot be replicated"
                 schema.unsupported[name] = message
         self._known = dict(schema.tables)
         schema.objects.extend(self._read_object(kind, name) for kind, name in self.object_names())
@@ -182,17 +182,17 @@ class Catalog:
             return known
         return self._read_table(name, definition)
 
-    def object_names(self) -> List[Tuple[bytes, bytes]]:
+    def object_names(self) -> list[tuple[bytes, bytes]]:
         """Return the kind and the name of each routine, view and trigger. Triggers are last, in their firing order."""
         found = sorted(self._connection.query(_OBJECTS), key=lambda row: (row[0] == TRIGGER, int(row[2]), row))
         return [(kind, name) for kind, name, _ in found]
 
-    def broken_views(self) -> List[bytes]:
+    def broken_views(self) -> list[bytes]:
         """Return the views that refer to a missing table, column or function."""
         views = [self._read_object(kind, name) for kind, name in self.object_names() if kind == VIEW]
         return [name for kind, name, *_ in map(unpack_fields, views) if kind == VIEW_FILE]
 
-    def delete_triggers(self, table: bytes) -> Set[bytes]:
+    def delete_triggers(self, table: bytes) -> set[bytes]:
         """Return the names of the triggers that a `DELETE` from a table fires."""
         rows = self._connection.query(
             b"SELECT trigger_name FROM information_schema.triggers WHERE event_object_schema = DATABASE()"
@@ -200,11 +200,11 @@ class Catalog:
         )
         return {name for (name,) in rows}
 
-    def status(self, table: Optional[bytes] = None) -> Status:
+    def status(self, table: bytes | None = None) -> Status:
         """Read the counters and row counts of all tables, or of one."""
         return self._read_status(b"" if table is None else b" AND table_name = " + literal(table))
 
-    def current_status(self, tables: Dict[bytes, Table], known: Status, written: Optional[Set[bytes]] = None) -> Status:
+    def current_status(self, tables: dict[bytes, Table], known: Status, written: set[bytes] | None = None) -> Status:
         """Like `status`, if the database has exactly these tables. Only those that may differ from `known` are opened.
 
         InnoDB lists the counters of all its open tables far faster. A table is skipped only if that list confirms it.
@@ -236,7 +236,7 @@ class Catalog:
         query = b"SELECT data_length FROM information_schema.tables%s AND table_name = %s" % (_HERE, literal(table))
         return sum(int(size or 0) for (size,) in self._connection.query(query))
 
-    def foreign_keys(self, tables: Dict[bytes, Table]) -> ForeignKeys:
+    def foreign_keys(self, tables: dict[bytes, Table]) -> ForeignKeys:
         """Read the foreign keys between `tables`."""
         keys = ForeignKeys(set(), {}, set(), {}, set())
         for child, parent, column, on_delete, on_update, index in self._connection.query(
@@ -316,7 +316,7 @@ class Catalog:
         counter_column = b"".join(row[0] for row in described if b"auto_increment" in row[5])
         return Table(name, definition, engine, file, columns, primary_key, has_key, has_hash_key, counter_column)
 
-    def _restore_members(self, table: bytes, described: List[Row], column: bytes, definition: bytes, at: int) -> bytes:
+    def _restore_members(self, table: bytes, described: list[Row], column: bytes, definition: bytes, at: int) -> bytes:
         """Return `definition` with the exact members of the `ENUM` or `SET` whose type begins at `at`.
 
         `SHOW CREATE TABLE` prints `?` for a character beyond U+FFFF in a member.
@@ -340,7 +340,7 @@ class Catalog:
             return _exact_string(shown, row)
         return shown if struct.pack("f", float(shown)) == struct.pack("f", float(row[2])) else row[2]
 
-    def _try_values(self, table: bytes, described: List[Row], column: bytes, values: List[bytes]) -> List[Row]:
+    def _try_values(self, table: bytes, described: list[Row], column: bytes, values: list[bytes]) -> list[Row]:
         """Put values in a copy of a column. Return the `_forms` of each."""
         source = b"SELECT %s FROM %s LIMIT 0" % (b",".join(quote(row[0]) for row in described), quote(table))
         with temporary_table(self._connection, source, b"InnoDB") as copy:

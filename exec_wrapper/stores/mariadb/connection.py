@@ -4,9 +4,10 @@ import base64
 import os
 import re
 import time
-from contextlib import closing, contextmanager, nullcontext, suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, Collection, ContextManager, Dict, Iterator, List, Sequence, Set, Tuple
+from typing import Any
 
 import pymysql
 from pymysql.constants import COMMAND, CR
@@ -35,7 +36,7 @@ _STAGING_DATABASE, _STAGING = b"$spare", b"staging"
 """No service's database can have this name."""
 STAGING_TABLE = b"`%s`.%s" % (_STAGING_DATABASE, _STAGING)
 
-Row = Tuple[bytes, ...]
+Row = tuple[bytes, ...]
 
 
 def quote(name: bytes) -> bytes:
@@ -81,7 +82,7 @@ class Connection:
         """Close the connection."""
         self._client.close()
 
-    def query(self, statement: bytes) -> List[Row]:
+    def query(self, statement: bytes) -> list[Row]:
         """Execute a statement and return its rows."""
         with self._client.cursor() as cursor:
             self._query_count += 1
@@ -104,7 +105,7 @@ class Connection:
         finally:
             self.reset_settings()
 
-    def dialect_of(self, kind: bytes) -> ContextManager[None]:
+    def dialect_of(self, kind: bytes) -> AbstractContextManager[None]:
         """Use the SQL mode in which the server knows a kind of object."""
         return self.using(b"sql_mode = ORACLE") if kind.startswith(b"PACKAGE") else nullcontext()
 
@@ -139,7 +140,7 @@ class Connection:
 
     # ── the service's connections ──
 
-    def activity(self) -> Tuple[int, int]:
+    def activity(self) -> tuple[int, int]:
         """Return the server's connection count, and a number that grows with each statement of another connection."""
         # PyMySQL has no public method for this command; SHOW STATUS takes ten times as long.
         self._client._execute_command(COMMAND.COM_STATISTICS, b"")
@@ -147,7 +148,7 @@ class Connection:
         assert found is not None
         return int(found[1]), int(found[2]) - self._query_count
 
-    def open_transactions(self) -> List[bytes]:
+    def open_transactions(self) -> list[bytes]:
         """Return the ids of the connections that have one. `innodb_trx` is a cache that may be 100 ms old."""
         return _OPEN_TRANSACTION.findall(self.query(b"SHOW ENGINE INNODB STATUS")[0][2])
 
@@ -161,7 +162,7 @@ class Connection:
                 return bool(threads)
             time.sleep(0.001)
 
-    def service_sessions(self) -> Set[int]:
+    def service_sessions(self) -> set[int]:
         """Return the ids of the service's connections."""
         return {int(row[0]) for row in self.query(_SERVICE_CONNECTIONS)}
 
@@ -170,7 +171,7 @@ class Connection:
         deadline = time.monotonic() + _DISCONNECT_TIMEOUT_S
         while rows := [row for row in self.query(_SERVICE_CONNECTIONS) if int(row[0]) not in kept]:
             if time.monotonic() > deadline:
-                raise StoreError("a MariaDB connection is still open %d s after it was killed" % _DISCONNECT_TIMEOUT_S)
+                raise StoreError(f"a MariaDB connection is still open {_DISCONNECT_TIMEOUT_S} s after it was killed")
             self._disconnect([row[0] for row in rows])
             time.sleep(0.001)
 
@@ -189,7 +190,7 @@ class Connection:
     def _connect(self) -> "pymysql.Connection[pymysql.cursors.Cursor]":
         socket, database = self.address
         # Preparing for TLS takes longer than all the rest of a local connection.
-        options: Dict[str, Any] = {"autocommit": True, "use_unicode": False, "conv": {}, "ssl_disabled": True}
+        options: dict[str, Any] = {"autocommit": True, "use_unicode": False, "conv": {}, "ssl_disabled": True}
         return pymysql.connect(unix_socket=socket, user="root", database=database, **options)
 
     def _savepoint_key(self, name: bytes) -> bytes:
@@ -199,7 +200,7 @@ class Connection:
         query = b"SELECT WEIGHT_STRING(_utf8mb3 x'%s' COLLATE utf8mb3_general_ci)" % name.hex().encode()
         return self.query(query)[0][0]
 
-    def _disconnect(self, threads: List[bytes]) -> None:
+    def _disconnect(self, threads: list[bytes]) -> None:
         for thread in threads:
             with suppress(pymysql.err.OperationalError):  # The connection has just closed.
                 self.query(b"KILL CONNECTION %d" % int(thread))
@@ -237,11 +238,11 @@ class Staging:
         for batch in batches(images):
             self.connection.apply_event(_STAGING_DATABASE, Rows(_STAGING, layout, WRITE, False, batch))
 
-    def select(self, values: bytes) -> List[Row]:
+    def select(self, values: bytes) -> list[Row]:
         """Evaluate expressions for each row."""
         return self.connection.query(b"SELECT %s FROM %s" % (values, STAGING_TABLE))
 
-    def images_of(self, verb: bytes, columns: bytes, rows: bytes) -> List[Rows]:
+    def images_of(self, verb: bytes, columns: bytes, rows: bytes) -> list[Rows]:
         """Return the events that insert rows of SQL literals. `verb` is `INSERT` or `INSERT IGNORE`."""
         log = self.connection.follow_log(_STAGING_DATABASE)
         with self.connection.using(b"NAMES binary, sql_log_bin = 1, binlog_row_image = FULL"):

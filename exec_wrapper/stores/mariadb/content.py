@@ -14,8 +14,8 @@ with other settings, such as another time zone, or if two members of an `ENUM` o
 """
 
 import re
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Generator, Iterable, Iterator, List, Optional, Sequence
 
 import pymysql
 from pymysql.constants import ER
@@ -50,7 +50,7 @@ class Content:
     def __init__(self, connection: Connection, catalog: Catalog) -> None:
         self._connection = connection
         self._catalog = catalog
-        self._created: Optional[Table] = None
+        self._created: Table | None = None
 
     def records(self, schema: Schema, tables: Iterable[bytes]) -> Generator[bytes, None, None]:
         """Yield the records that create `tables` and all routines, views and triggers."""
@@ -68,7 +68,7 @@ class Content:
                 yield pack_fields([b"counter", name, counters[name]])
         yield pack_fields([b"objects", *schema.objects])
 
-    def write(self, kind: bytes, fields: List[bytes]) -> None:
+    def write(self, kind: bytes, fields: list[bytes]) -> None:
         """Apply one record of a state."""
         if kind == b"schema":
             collation, comment = (*fields, b"")[:2]
@@ -86,7 +86,7 @@ class Content:
         elif kind == b"objects":
             self._create_objects([unpack_fields(field) for field in fields])
         else:
-            raise StoreError("a MariaDB record has the unknown kind %r" % kind[:20])
+            raise StoreError(f"a MariaDB record has the unknown kind {kind[:20]!r}")
 
     def reorder(self, table: Table) -> None:
         """Sort a small table that is not stored in the order of a key. This may change its counter."""
@@ -155,10 +155,10 @@ class Content:
         order = b",".join(map(quote, table.primary_key)) or b"SHA2(%s, 256)" % row
         for (value,) in self._connection.stream(b"SELECT %s FROM %s ORDER BY %s" % (row, quote(table.name), order)):
             if not value:
-                raise UnsupportedChange("a row of table %s is larger than 1 GiB" % text(table.name))
+                raise UnsupportedChange(f"a row of table {text(table.name)} is larger than 1 GiB")
             yield value
 
-    def _insert(self, table: Table, rows: List[bytes], is_exact: bool) -> None:
+    def _insert(self, table: Table, rows: list[bytes], is_exact: bool) -> None:
         if table.engine == MERGE:
             return
         columns = _given(table, is_exact) or table.columns[:1]
@@ -222,15 +222,13 @@ class Content:
         with self._connection.dialect_of(kind):
             self._connection.query(b"DROP %s IF EXISTS %s" % (kind, quote(name)))
 
-    def _create_objects(self, objects: List[List[bytes]]) -> None:
+    def _create_objects(self, objects: list[list[bytes]]) -> None:
         """Create routines, views and triggers. A view may depend on a later one, and is then tried again."""
         while objects:
             postponed = [fields for fields in objects if not self._try_to_create(*fields)]
             if len(postponed) == len(objects):
                 kind, name = map(text, objects[0][:2])
-                raise UnsupportedChange(
-                    "%s %s refers to a missing table or column; drop it first" % (kind.lower(), name)
-                )
+                raise UnsupportedChange(f"{kind.lower()} {name} refers to a missing table or column; drop it first")
             objects = postponed
 
     def _try_to_create(self, kind: bytes, name: bytes, mode: bytes, collation: bytes, statement: bytes) -> bool:
@@ -276,7 +274,7 @@ def plain_columns(table: Table) -> bytes:
     )
 
 
-def _given(table: Table, is_exact: bool) -> List[Column]:
+def _given(table: Table, is_exact: bool) -> list[Column]:
     """Return the columns whose values a record holds. An index holds the values of a virtual column."""
     if is_exact:
         return [column for column in table.columns if not column.is_virtual or column.is_indexed]
@@ -297,7 +295,7 @@ def _has_plain_members(column: Column) -> bool:
     return len(words) == len(members) and all(re.fullmatch(rb"'[a-z0-9]+'", word) for word in words)
 
 
-def _with_empty_geometries(columns: List[Column], row: bytes) -> bytes:
+def _with_empty_geometries(columns: list[Column], row: bytes) -> bytes:
     """Replace each empty geometry in a row with NULL, which `INSERT IGNORE` turns into the column's implicit default.
 
     That default is the empty geometry. The server stores it, but does not accept it as a value.

@@ -7,7 +7,7 @@ of every statement are therefore read, and one that means changed data ends the 
 import re
 from contextlib import closing
 from pathlib import Path
-from typing import Any, List, NamedTuple, Optional, Set
+from typing import Any, NamedTuple
 
 import pymysql
 from pymysql.constants import CLIENT, SERVER_STATUS
@@ -126,7 +126,7 @@ class _Loader:
         major, minor, patch = map(int, re.findall(rb"\d+", self._query(b"SELECT @@version")[0][0])[:3])
         self._splitter = Splitter(script.lines, major * 10000 + minor * 100 + patch)
         self._ending = Ending(MARIADB, notes)
-        self._databases: Set[bytes] = set()
+        self._databases: set[bytes] = set()
         self._charset = b""
         self._has_replaced_collation = False
         self._follow_settings()
@@ -141,13 +141,13 @@ class _Loader:
                     self._execute(statement)
                 except pymysql.MySQLError as error:
                     number, message = error.args[0], error.args[-1]
-                    cause = "line %d: MariaDB error %s: %s" % (statement.line_number, number, message)
+                    cause = f"line {statement.line_number}: MariaDB error {number}: {message}"
                     raise DumpError(cause, _REMEDIES.get(number, _ANY_REMEDY)) from error
         if self._connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS:
             self._ending.open("transaction", "its last changes are not committed")
         self._ending.require_complete()
 
-    def _adapted(self, statement: Piece) -> Optional[Piece]:
+    def _adapted(self, statement: Piece) -> Piece | None:
         """Return the statement as this server needs it; None if it concerns only the source installation."""
         code = statement.code.strip()
         if _WRITES_ROWS.match(code):
@@ -158,12 +158,12 @@ class _Loader:
             self._notes.add("accounts and grants are left out")
             return None
         if _READS_FILE.match(code):
-            cause = "line %d reads a file with LOAD DATA, which an import does not run" % statement.line_number
+            cause = f"line {statement.line_number} reads a file with LOAD DATA, which an import does not run"
             raise DumpError(cause, "Dump the rows as INSERT statements, without --tab or --dir.")
         if _DROP_DATABASE.fullmatch(code):
             if not self._ending.has_content:
                 return None
-            raise _several_databases("line %d drops a database after others were filled" % statement.line_number)
+            raise _several_databases(f"line {statement.line_number} drops a database after others were filled")
         if found := _USE.fullmatch(statement.code):
             self._note_database(statement.text[slice(*found.span(1))])
             return None
@@ -189,7 +189,7 @@ class _Loader:
         for found in reversed(list(_COLLATION.finditer(statement.code))):
             name = statement.text[slice(*found.span(1))].strip(b"`'\"").lower()
             if name in _COLLATIONS:
-                self._notes.add("MySQL's collation %s is replaced by %s" % (shown(name), shown(_COLLATIONS[name])))
+                self._notes.add(f"MySQL's collation {shown(name)} is replaced by {shown(_COLLATIONS[name])}")
                 self._has_replaced_collation = True
                 statement = statement.replaced(*found.span(1), _COLLATIONS[name])
         return statement
@@ -202,7 +202,7 @@ class _Loader:
         for found in reversed(list(_STORAGE_OPTION.finditer(code, 0, query.start()))):
             before = code[: found.start()]
             if b"(" in before and before.count(b"(") == before.count(b")") and before.split()[0].upper() == b"CREATE":
-                self._notes.add("the storage option %s is left out" % shown(statement.text[slice(*found.span())]))
+                self._notes.add(f"the storage option {shown(statement.text[slice(*found.span())])} is left out")
                 statement = statement.replaced(*found.span(), b"")
         return statement
 
@@ -214,7 +214,7 @@ class _Loader:
             if found.groups() == (b"80023", b"INVISIBLE"):
                 statement = statement.replaced(*found.span(), b"INVISIBLE")
             else:
-                self._notes.add("MySQL's clause %s is left out" % shown(found[2]))
+                self._notes.add(f"MySQL's clause {shown(found[2])} is left out")
         return statement
 
     def _execute(self, statement: Piece) -> None:
@@ -225,7 +225,7 @@ class _Loader:
         if result.warning_count:
             self._judge_warnings(statement)
         if self._has_replaced_collation and code[:7].upper() == b"REPLACE" and _has_replaced_rows(result):
-            raise DumpError("line %d replaces a row that the dump has inserted" % statement.line_number, _DIFFERENT)
+            raise DumpError(f"line {statement.line_number} replaces a row that the dump has inserted", _DIFFERENT)
         self._ending.has_content |= bool(_CONTENT.match(code))
         if code[:3].upper() == b"SET" or b";" in code:
             self._follow_settings()
@@ -251,7 +251,7 @@ class _Loader:
             result = cursor._result  # PyMySQL 1.0 has no public attribute for the warning count.
             while cursor.nextset():
                 if result.warning_count and result.affected_rows:
-                    cause = "line %d changes rows with a warning, which the next statement hides" % line_number
+                    cause = f"line {line_number} changes rows with a warning, which the next statement hides"
                     raise DumpError(cause, "End each statement with the current DELIMITER, and import again.")
                 result = cursor._result
         return result
@@ -269,7 +269,7 @@ class _Loader:
         self._splitter.sql_mode, self._charset = self._query(settings)[0]
         if self._charset in _UNSAFE_CHARSETS:
             raise DumpError(
-                "the dump uses the character set %s, which an import does not read" % shown(self._charset), _UTF8
+                f"the dump uses the character set {shown(self._charset)}, which an import does not read", _UTF8
             )
 
     def _follow_structure(self, code: bytes, line_number: int) -> None:
@@ -277,18 +277,18 @@ class _Loader:
         ending, word = self._ending, code.split(None, 1)[0].upper()
         if _BEGIN.fullmatch(code):
             # The server's own state does not show this, because CREATE TABLE commits.
-            ending.open("transaction", "the transaction that begins in line %d has no COMMIT" % line_number)
+            ending.open("transaction", f"the transaction that begins in line {line_number} has no COMMIT")
         elif _COMMIT.fullmatch(code):
             # phpMyAdmin writes one transaction, around everything.
             ending.close("transaction", is_end=ending.maker == "phpMyAdmin")
             if ending.maker == "phpMyAdmin":
                 ending.close("settings")
         elif word == b"LOCK":
-            ending.open("lock", "the tables that line %d locks are never unlocked" % line_number)
+            ending.open("lock", f"the tables that line {line_number} locks are never unlocked")
         elif word == b"UNLOCK":
             ending.close("lock")
         elif word == b"SET" and _SAVES.search(code) and ending.maker != "mysqldump":
-            ending.open("settings", "the settings that line %d saves are never restored" % line_number)
+            ending.open("settings", f"the settings that line {line_number} saves are never restored")
         elif word == b"SET" and _RESTORES.search(code):
             ending.close("settings", is_end=True)
 
@@ -296,17 +296,17 @@ class _Loader:
         rows = self._query(b"SHOW WARNINGS")
         warnings = [_Warning(level, int(number), text.decode(errors="replace")) for level, number, text in rows]
         if len(warnings) >= WARNINGS_MAX:
-            cause = "line %d has too many warnings to tell whether it is stored unchanged" % statement.line_number
+            cause = f"line {statement.line_number} has too many warnings to tell whether it is stored unchanged"
             raise DumpError(cause, "Dump with --skip-extended-insert, so that each statement has one row.")
         writes_rows = bool(_WRITES_ROWS.match(statement.code.lstrip()))
         for warning in self._without_empty_enums(statement, warnings):
             if warning.number not in _HARMLESS_FOR_ROWS if writes_rows else warning.number in _CHANGES_DATA:
-                cause = "line %d would not be stored unchanged: %s" % (statement.line_number, warning.message)
+                cause = f"line {statement.line_number} would not be stored unchanged: {warning.message}"
                 raise DumpError(cause, _REMEDIES.get(warning.number, _DOES_NOT_FIT))
             if warning.level != b"Note" and not writes_rows:
                 self._notes.add("MariaDB warns: " + warning.message)
 
-    def _without_empty_enums(self, statement: Piece, warnings: List[_Warning]) -> List[_Warning]:
+    def _without_empty_enums(self, statement: Piece, warnings: list[_Warning]) -> list[_Warning]:
         """Drop the warnings that the statement's empty strings cause in ENUM columns.
 
         Such a column can hold an empty value that its type does not list. Inserting it again warns, but loses nothing.
@@ -315,7 +315,9 @@ class _Loader:
         if target is None or all(warning.number != _TRUNCATED for warning in warnings):
             return warnings
         columns = self._query(b"SHOW COLUMNS FROM " + statement.text[slice(*target.span(1))])
-        names = ["column '%s' at" % name.decode(errors="replace") for name, kind, *_ in columns if kind[:5] == b"enum("]
+        names = [
+            "column '{}' at".format(name.decode(errors="replace")) for name, kind, *_ in columns if kind[:5] == b"enum("
+        ]
 
         def is_about_enum(warning: _Warning) -> bool:
             return warning.number == _TRUNCATED and any(name in warning.message for name in names)
@@ -323,7 +325,7 @@ class _Loader:
         others = [warning for warning in warnings if not is_about_enum(warning)]
         return others if len(warnings) - len(others) <= statement.code.count(b"''") else warnings
 
-    def _query(self, statement: bytes) -> List[Any]:
+    def _query(self, statement: bytes) -> list[Any]:
         with self._connection.cursor() as cursor:
             cursor.execute(statement)
             return list(cursor.fetchall())
@@ -341,4 +343,4 @@ def _has_replaced_rows(result: Any) -> bool:
 
 def _several_databases(evidence: str) -> DumpError:
     remedy = "Dump only the service's database, with `mariadb-dump --routines NAME`."
-    return DumpError("the dump contains several databases (%s)" % evidence, remedy)
+    return DumpError(f"the dump contains several databases ({evidence})", remedy)

@@ -4,7 +4,8 @@ Source: "Comment Syntax", "String Literals" and "mariadb Command-Line Client" in
 """
 
 import re
-from typing import Iterator, Match
+from collections.abc import Iterator
+from re import Match
 
 from exec_wrapper.stores.dumps.ending import refuse_program_message
 from exec_wrapper.stores.dumps.errors import client_command

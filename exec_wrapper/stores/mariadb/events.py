@@ -1,8 +1,8 @@
 """Row events of MariaDB: their net effect, and applying them in a time that is linear in the number of rows."""
 
 from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
-from typing import Dict, Iterable, Iterator, List, Sequence, Tuple
 
 import pymysql
 from pymysql.constants import ER
@@ -32,9 +32,9 @@ def may_cascade(rows: Rows, keys: ForeignKeys) -> bool:
     return referenced[0::2] != referenced[1::2]
 
 
-def net_changes(events: Iterable[Rows]) -> Iterator[Tuple[bytes, bytes, List[bytes], List[bytes]]]:
+def net_changes(events: Iterable[Rows]) -> Iterator[tuple[bytes, bytes, list[bytes], list[bytes]]]:
     """Yield the name and the layout of each table, with the images of the rows that are gone and of the new ones."""
-    tables: Dict[Tuple[bytes, bytes], Tuple[List[bytes], List[bytes]]] = {}
+    tables: dict[tuple[bytes, bytes], tuple[list[bytes], list[bytes]]] = {}
     for table, layout, kind, _, images, _, _ in events:
         removed, added = tables.setdefault((table, layout), ([], []))
         removed += images[0::2] if kind == UPDATE else images if kind == DELETE else []
@@ -61,8 +61,8 @@ class Applier:
 
         This is one transaction, unless triggers have to be dropped for a moment.
         """
-        linked: List[Rows] = []  # Events of tables with foreign keys. A cascade must find them applied.
-        others: List[Rows] = []
+        linked: list[Rows] = []  # Events of tables with foreign keys. A cascade must find them applied.
+        others: list[Rows] = []
         with self._cleanup:
             self._connection.query(b"BEGIN")
             self._cleanup.callback(self._connection.reset_settings)
@@ -76,7 +76,7 @@ class Applier:
             self._apply_net_effect(linked + others)
             self._connection.query(b"COMMIT")
 
-    def overwrite(self, changes: Iterable[Tuple[bytes, bytes, List[bytes], List[bytes]]]) -> None:
+    def overwrite(self, changes: Iterable[tuple[bytes, bytes, list[bytes], list[bytes]]]) -> None:
         """Apply changes as `net_changes` yields them, in one transaction. A key to delete may hold any row, or none."""
         with self._cleanup:
             self._connection.query(b"BEGIN")
@@ -114,7 +114,7 @@ class Applier:
     def _apply_net_effect(self, events: Sequence[Rows]) -> None:
         for name, layout, gone, new in net_changes(events):
             if name not in self._schema.tables:
-                raise StoreError("an update changes the table %s, which does not exist" % text(name))
+                raise StoreError(f"an update changes the table {text(name)}, which does not exist")
             table = self._schema.tables[name]
             gone, new = _without_equal_rows(table, layout, gone, new, self._connection.recomputes_generated)
             if table.has_key:
@@ -136,7 +136,7 @@ class Applier:
             return False
         return True
 
-    def _delete_without_key(self, table: Table, layout: bytes, images: List[bytes]) -> None:
+    def _delete_without_key(self, table: Table, layout: bytes, images: list[bytes]) -> None:
         """Delete rows from a table without a key: a few through the server's own search, and the rest by their digests.
 
         That search also compares virtual columns, so it misses a row if one of those has changed its value.
@@ -149,7 +149,7 @@ class Applier:
         if deleted_count < len(images):
             self._delete_by_digests(table, layout, images[deleted_count:])
 
-    def _delete_by_digests(self, table: Table, layout: bytes, images: List[bytes]) -> None:
+    def _delete_by_digests(self, table: Table, layout: bytes, images: list[bytes]) -> None:
         """Delete all copies of the rows with one statement, and insert again those that should stay."""
         given = [column for column in table.columns if not column.expression]
         stored = [column for column in table.columns if not column.is_virtual]
@@ -177,13 +177,13 @@ class Applier:
             self._connection.query(b"INSERT INTO %s VALUES %s" % (work, b",".join(batch)))
 
 
-def _choose(table: Table, wanted: Sequence[Row], found: "Counter[Row]") -> List[Row]:
+def _choose(table: Table, wanted: Sequence[Row], found: "Counter[Row]") -> list[Row]:
     """Return the row to delete for each wanted one, and subtract it from `found`, which then counts those that stay.
 
     A row is a pair of digests: of its columns that are not generated, and of all its stored columns. A snapshot of
     release 0.2.0 leaves out stored generated columns, so a row also matches if only its first digest is equal.
     """
-    similar: Dict[bytes, List[Row]] = {}
+    similar: dict[bytes, list[Row]] = {}
     missing = []
     for index, row in enumerate(wanted):
         if found[row]:
@@ -195,7 +195,7 @@ def _choose(table: Table, wanted: Sequence[Row], found: "Counter[Row]") -> List[
     chosen = list(wanted)
     for index in missing:
         if not similar.get(wanted[index][0]):
-            raise StoreError("an update deletes a row that table %s does not have" % text(table.name))
+            raise StoreError(f"an update deletes a row that table {text(table.name)} does not have")
         chosen[index] = similar[wanted[index][0]].pop()
         found[chosen[index]] -= 1
     return chosen
@@ -211,8 +211,8 @@ def _digest(columns: Sequence[Column], table: bytes) -> bytes:
 
 
 def _without_equal_rows(
-    table: Table, layout: bytes, gone: List[bytes], new: List[bytes], recomputes_generated: bool
-) -> Tuple[List[bytes], List[bytes]]:
+    table: Table, layout: bytes, gone: list[bytes], new: list[bytes], recomputes_generated: bool
+) -> tuple[list[bytes], list[bytes]]:
     """Remove the pairs of images that differ only in values that the server ignores.
 
     Such a row may never have been committed.
@@ -223,11 +223,11 @@ def _without_equal_rows(
     if not (gone and new) or len(stored) == len(columns):
         return gone, new
 
-    def identity(image: bytes) -> Tuple[object, ...]:
+    def identity(image: bytes) -> tuple[object, ...]:
         values = split_image(columns, image)[0]
         return tuple(values[index] for index in stored)
 
-    unmatched: Dict[Tuple[object, ...], List[bytes]] = {}
+    unmatched: dict[tuple[object, ...], list[bytes]] = {}
     for image in new:
         unmatched.setdefault(identity(image), []).append(image)
     deleted = []

@@ -5,7 +5,7 @@ unchanged. In a default, and in a member of an `ENUM` or a `SET`, it prints `?` 
 """
 
 import re
-from typing import Iterator
+from collections.abc import Iterator
 
 from exec_wrapper.stores.mariadb.catalog import MERGE, Catalog, Column, Table, closing_parenthesis
 from exec_wrapper.stores.mariadb.connection import Connection, quote

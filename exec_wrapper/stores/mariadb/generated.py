@@ -4,14 +4,12 @@ MariaDB 10.11 logs all generated values, and stores the logged ones when it appl
 only for inserted rows, and always computes them again (`Connection.recomputes_generated`).
 """
 
-from typing import List
-
 from exec_wrapper.stores.mariadb.binlog import UPDATE, Rows
 from exec_wrapper.stores.mariadb.catalog import Column, ForeignKeys, Table
 from exec_wrapper.stores.mariadb.connection import quote
 
 
-def recomputed_columns(table: Table, recomputes_stored: bool) -> List[Column]:
+def recomputed_columns(table: Table, recomputes_stored: bool) -> list[Column]:
     """Return the generated columns that another replica recomputes, and where another value could do harm.
 
     Another value does harm if it is stored, violates a unique key or fits no partition. In any other index it can only

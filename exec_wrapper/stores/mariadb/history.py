@@ -20,7 +20,8 @@ and of InnoDB's table ids, which `TRUNCATE` changes.
 
 import os
 import re
-from typing import Dict, Iterator, List, NamedTuple, Optional, Tuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.labels import decode_mariadb_rows
@@ -41,11 +42,11 @@ _SETS_COUNTER = re.compile(rb"ALTER TABLE (`[^`]*`)+ AUTO_INCREMENT = \d+(, ALGO
 class Past(NamedTuple):
     """The history from one mark on."""
 
-    counters: Dict[bytes, bytes]
+    counters: dict[bytes, bytes]
     """The counters at the mark."""
     fingerprint: bytes
     """The latest fingerprint that was recorded since the mark."""
-    events: List[Event]
+    events: list[Event]
 
 
 class Versions(NamedTuple):
@@ -53,11 +54,11 @@ class Versions(NamedTuple):
 
     table: bytes
     layout: bytes
-    touched: List[bytes]
+    touched: list[bytes]
     """One image for each key."""
-    first: List[bytes]
+    first: list[bytes]
     """The rows with those keys before the events."""
-    last: List[bytes]
+    last: list[bytes]
     """The rows with those keys after the events."""
 
 
@@ -70,7 +71,7 @@ class History:
         self.oldest_position = self._read_oldest_position()
         """From where the binary log is needed; None if there is no mark."""
 
-    def mark(self, position: int, counters: Dict[bytes, bytes], fingerprint: bytes) -> str:
+    def mark(self, position: int, counters: dict[bytes, bytes], fingerprint: bytes) -> str:
         """Add a mark, and make all commits durable. A random token tells it from the marks of other databases."""
         token = os.urandom(16).hex()
         self.oldest_position = self.oldest_position or position
@@ -78,7 +79,7 @@ class History:
         number = int(self._connection.query(b"SELECT LAST_INSERT_ID()")[0][0])
         self.add_fingerprint(position, fingerprint)
         self._connection.sync_redo_log()
-        return "%d %s" % (number, token)
+        return f"{number} {token}"
 
     def add_update(self, position: int, update: bytes) -> None:
         """Record an update that is about to be applied."""
@@ -110,7 +111,7 @@ class History:
         counters = {fields[0]: fields[1] for fields in map(unpack_fields, unpack_fields(rows[0][2])[1:])}
         log = self._connection.follow_log(self._connection.database)
         end, start, fingerprint = log.position, int(rows[0][1]), b""
-        events: List[Event] = []
+        events: list[Event] = []
         for kind, position, content in rows:
             if kind == _FINGERPRINT:
                 fingerprint = content
@@ -126,18 +127,18 @@ class History:
             values = b"NULL, '%s', %d, x'%s'" % (kind, position, content.hex().encode())
             self._connection.query(b"INSERT INTO %s VALUES (%s)" % (_TABLE, values))
 
-    def _read_oldest_position(self) -> Optional[int]:
+    def _read_oldest_position(self) -> int | None:
         rows = self._connection.query(b"SELECT log_position FROM %s ORDER BY id LIMIT 1" % _TABLE)
         return int(rows[0][0]) if rows else None
 
 
-def row_versions(events: List[Event], schema: Schema, keys: ForeignKeys) -> Iterator[Versions]:
+def row_versions(events: list[Event], schema: Schema, keys: ForeignKeys) -> Iterator[Versions]:
     """Yield the versions of each changed table.
 
     Raises:
         CannotResume: the events do not show every changed row in full, or no primary key identifies it.
     """
-    by_table: Dict[Tuple[bytes, bytes], List[Rows]] = {}
+    by_table: dict[tuple[bytes, bytes], list[Rows]] = {}
     for event in events:
         if not isinstance(event, Rows):
             if _SETS_COUNTER.fullmatch(event):
@@ -146,7 +147,7 @@ def row_versions(events: List[Event], schema: Schema, keys: ForeignKeys) -> Iter
         table = schema.tables.get(event.table)
         is_plain = table and table.primary_key and not any(column.expression for column in table.columns)
         if not is_plain or not event.images or may_cascade(event, keys):
-            raise CannotResume("a change of table %s since the last sync cannot be undone" % text(event.table))
+            raise CannotResume(f"a change of table {text(event.table)} since the last sync cannot be undone")
         by_table.setdefault((event.table, event.layout), []).append(event)
     for (name, layout), changes in by_table.items():
         table = schema.tables[name]
@@ -154,9 +155,9 @@ def row_versions(events: List[Event], schema: Schema, keys: ForeignKeys) -> Iter
         yield _versions(name, layout, key, changes)
 
 
-def _versions(name: bytes, layout: bytes, key_positions: List[int], events: List[Rows]) -> Versions:
+def _versions(name: bytes, layout: bytes, key_positions: list[int], events: list[Rows]) -> Versions:
     columns, versions = parse_columns(layout), Versions(name, layout, [], [], [])
-    latest: Dict[Tuple[Optional[bytes], ...], bytes] = {}
+    latest: dict[tuple[bytes | None, ...], bytes] = {}
     for event in events:
         for index, image in enumerate(event.images):
             is_removed = event.kind == DELETE or (event.kind == UPDATE and index % 2 == 0)

@@ -21,9 +21,10 @@ IGNORE), so they are compared after every request; see `Catalog.current_status`.
 import hashlib
 import re
 from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Callable, Collection, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
+from typing import Any, NoReturn
 
 import pymysql
 
@@ -79,8 +80,8 @@ class MariaDbStore:
         self._database = database
         self._user = user
         self._file_layout = DEFAULT_LAYOUT
-        self._opened: Optional[Tuple[Connection, TableWatch, History]] = None
-        self._tracked: Optional[_Tracker] = None
+        self._opened: tuple[Connection, TableWatch, History] | None = None
+        self._tracked: _Tracker | None = None
         self._update_bytes_max = FRAME_BYTES_MAX
 
     def limit_updates(self, bytes_max: int) -> None:
@@ -93,12 +94,12 @@ class MariaDbStore:
             history.clear()
             self._tracked = _Tracker(connection, watch, history)
 
-    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+    def resume(self, mark: str, keep: Callable[[str], None] | None) -> None:
         with self._errors():
             self._tracked = _Tracker(*self._connect())
             self._tracked.return_to(mark, keep)
 
-    def mark(self) -> Optional[str]:
+    def mark(self) -> str | None:
         """See `ResumableStore`. Only a synced binary log shows what a crash may have left."""
         with self._errors():
             return self._tracker.mark()
@@ -125,7 +126,7 @@ class MariaDbStore:
             # A reused thread adds microseconds to a time that it has seen before, as when a read is executed again.
             self._connection.query(b"SET GLOBAL read_only = 1, GLOBAL thread_cache_size = 0")
 
-    def sessions(self) -> Set[int]:
+    def sessions(self) -> set[int]:
         """See `SessionStore`."""
         with self._errors():
             return self._connection.service_sessions()
@@ -179,11 +180,11 @@ class MariaDbStore:
         """See `CheckedStore`."""
         return check_mariadb(directory, self._file_layout, lambda statement: self._connection.query(statement))
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""
         return list(self.describe_state(iter(unpack_fields(update))))
 
-    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[tuple[str, bytes]]:
         return describe_mariadb(records)
 
     def dump(self, path: Path) -> None:
@@ -194,7 +195,7 @@ class MariaDbStore:
                 *("mariadb-dump", "--no-defaults", "--default-character-set=utf8mb4", "--max-allowed-packet=1G"),
                 *("--socket=" + self._socket, "--user=root", "--routines", "--hex-blob", "--skip-dump-date"),
                 *("--order-by-primary", "--single-transaction", "--skip-ssl"),
-                *("--ignore-table=%s.%s" % (self._database, name) for name in omitted),
+                *(f"--ignore-table={self._database}.{name}" for name in omitted),
             ]
             file.writelines(with_exact_tables(portable(output_of([*command, self._database])), connection))
             file.writelines(b"-- Omitted: the view %a, which refers to something missing.\n" % name for name in omitted)
@@ -204,7 +205,7 @@ class MariaDbStore:
         with self._replacing():
             load_dump(path, self._socket, self._database, self._user)
 
-    def _connect(self) -> Tuple[Connection, TableWatch, History]:
+    def _connect(self) -> tuple[Connection, TableWatch, History]:
         self.close()
         connection = Connection(self._socket, self._database)
         self._opened = connection, TableWatch(connection), History(connection)
@@ -214,13 +215,13 @@ class MariaDbStore:
     @property
     def _connection(self) -> Connection:
         if self._opened is None:
-            raise StoreError("the store %s is not open" % self.name)
+            raise StoreError(f"the store {self.name} is not open")
         return self._opened[0]
 
     @property
     def _tracker(self) -> "_Tracker":
         if self._tracked is None:
-            raise StoreError("the store %s is not open, or has failed to load its content" % self.name)
+            raise StoreError(f"the store {self.name} is not open, or has failed to load its content")
         return self._tracked
 
     @contextmanager
@@ -239,7 +240,7 @@ class MariaDbStore:
         try:
             yield
         except (pymysql.MySQLError, OSError) as error:
-            raise StoreError("MariaDB database %s: %s" % (self._database, error)) from error
+            raise StoreError(f"MariaDB database {self._database}: {error}") from error
 
 
 class _Tracker:
@@ -260,9 +261,9 @@ class _Tracker:
         self._oldest_log_file = b""
         self._purge_logs()
         self._statement_count = -1
-        self._unordered: Set[bytes] = set()
+        self._unordered: set[bytes] = set()
         """The changed tables that are not stored in key order. `reorder` sorts them before the next request."""
-        self._unsynced: Set[bytes] = set()
+        self._unsynced: set[bytes] = set()
         """The tables that have changed since the last `flush`."""
         self._read_catalog()
         self._note_changed(self._schema.supported().tables)
@@ -279,8 +280,9 @@ class _Tracker:
         self._persist_counters(before)
         if was_left_open:
             self._refuse(
-                "the service left a transaction open in MariaDB database %s; it must commit or roll back before a"
-                " request ends" % text(self._connection.database),
+                f"the service left a transaction open in MariaDB database {text(self._connection.database)}; "
+                "it must commit or roll back before a"
+                " request ends",
                 change.undo,
             )
         self._statement_count = statement_count
@@ -331,7 +333,7 @@ class _Tracker:
 
     # ── marks ──
 
-    def mark(self) -> Optional[str]:
+    def mark(self) -> str | None:
         is_log_synced = self._connection.query(b"SELECT @@sync_binlog")[0][0] == b"1"
         if not is_log_synced or not all(map(_survives_crash, self._schema.tables.values())):
             self._history.clear()
@@ -343,7 +345,7 @@ class _Tracker:
         self._history.release_before(mark)
         self._purge_logs()
 
-    def return_to(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+    def return_to(self, mark: str, keep: Callable[[str], None] | None) -> None:
         """Undo everything since a mark, by overwriting each key that has changed; see `mariadb.history`."""
         past = self._history.since(mark)
         if past.fingerprint != self._fingerprint():
@@ -396,7 +398,7 @@ class _Tracker:
             return completed(event, self._schema.tables[event.table], self._keys)
         return event
 
-    def _opaque_tables(self, rows: List[Rows], before: Status) -> Set[bytes]:
+    def _opaque_tables(self, rows: list[Rows], before: Status) -> set[bytes]:
         """Return the tables whose events do not explain their rows, or would not apply."""
         tables = self._schema.tables
         counts = Counter(before.row_counts)
@@ -411,8 +413,8 @@ class _Tracker:
         return opaque | {name for name, count in self._status.row_counts.items() if count != counts[name]}
 
     def _read_schema_change(
-        self, events: List[Event], opaque: Set[bytes], before: Status, bytes_max: int
-    ) -> Optional[Change]:
+        self, events: list[Event], opaque: set[bytes], before: Status, bytes_max: int
+    ) -> Change | None:
         """Return an update that replaces the affected tables, or None if the row events are the whole change after all.
 
         `opaque` is the result of `_opaque_tables`. This replica replaces the tables too; see `_recreate`.
@@ -460,11 +462,11 @@ class _Tracker:
             records += drops + content
         return Change(pack_fields(records), undo if records else b"")
 
-    def _read_tables(self, tables: Set[bytes], bytes_max: int) -> List[bytes]:
+    def _read_tables(self, tables: set[bytes], bytes_max: int) -> list[bytes]:
         with closing(self._content.records(self._schema, tables)) as records:
             return limit_schema_change(records, "tables " + ", ".join(map(text, sorted(tables))), bytes_max)
 
-    def _recreate(self, drops: List[bytes], content: List[bytes], tables: Set[bytes], bytes_max: int) -> None:
+    def _recreate(self, drops: list[bytes], content: list[bytes], tables: set[bytes], bytes_max: int) -> None:
         """Do what the other replicas will do, and check that a snapshot of the result loads as the same content.
 
         An altered table can differ in hidden ways from one that is created from its definition. The server may also
@@ -480,9 +482,9 @@ class _Tracker:
         labels = dict(describe_mariadb(written)).items()
         changed = labels ^ dict(describe_mariadb(content)).items()
         what = min((label for label, _ in changed), default="the order of rows")
-        raise UnsupportedChange("MariaDB does not load this as it prints it: %s" % what.partition(", row ")[0])
+        raise UnsupportedChange("MariaDB does not load this as it prints it: {}".format(what.partition(", row ")[0]))
 
-    def _check_generated_values(self, rows: List[Rows], undo: Optional[bytes]) -> None:
+    def _check_generated_values(self, rows: list[Rows], undo: bytes | None) -> None:
         """Refuse generated values that depend on the service's settings, where the server insists on computing them."""
         for name in sorted({event.table for event in rows}):
             table = self._schema.tables[name]
@@ -494,7 +496,7 @@ class _Tracker:
                 self._refuse(_DEPENDS_ON_SESSION % text(name), None if has_virtual else undo)
 
     @contextmanager
-    def _refusing(self, undo: Optional[bytes]) -> Iterator[None]:
+    def _refusing(self, undo: bytes | None) -> Iterator[None]:
         """Refuse the request if the block cannot read or recreate what the service has made."""
         try:
             yield
@@ -503,9 +505,9 @@ class _Tracker:
         except pymysql.MySQLError as error:
             if not is_rejection(error):
                 raise
-            self._refuse("MariaDB cannot recreate the changed schema: %s" % (error.args[-1],), undo)
+            self._refuse(f"MariaDB cannot recreate the changed schema: {error.args[-1]}", undo)
 
-    def _refuse(self, reason: str, undo: Optional[bytes]) -> NoReturn:
+    def _refuse(self, reason: str, undo: bytes | None) -> NoReturn:
         """Undo the request and raise `UndoneChange`. If that is impossible, raise `UnsupportedChange`."""
         if undo is None:
             raise UnsupportedChange(reason)
@@ -542,10 +544,10 @@ class _Tracker:
         self._status = self._catalog.status()
         self._watch.reset()
 
-    def _current_status(self, written: Optional[Set[bytes]] = None) -> Status:
+    def _current_status(self, written: set[bytes] | None = None) -> Status:
         return self._catalog.current_status(self._schema.tables, self._status, written)
 
-    def _note_events(self, events: List[Rows]) -> None:
+    def _note_events(self, events: list[Rows]) -> None:
         self._note_changed({event.table for event in events})
         parents = {event.table for event in events if may_cascade(event, self._keys)}
         self._note_changed(_followers(parents, self._keys))
@@ -557,7 +559,7 @@ class _Tracker:
             if table and not (table.engine == INNODB and table.has_key):
                 self._unordered.add(name)
 
-    def _replace_tables(self, records: List[List[bytes]]) -> None:
+    def _replace_tables(self, records: list[list[bytes]]) -> None:
         self._history.clear()
         expected = dict(self._status.counters)
         for kind, *fields in records:
@@ -570,7 +572,7 @@ class _Tracker:
         self._status.counters.update(expected)
         self._note_changed(fields[0] for kind, *fields in records if kind == b"table")
 
-    def _raise_cascaded_counters(self, rows: List[Rows]) -> None:
+    def _raise_cascaded_counters(self, rows: list[Rows]) -> None:
         """A cascade can move a key past its table's counter, and no replica could load a counter that is behind."""
         parents = {event.table for event in rows if event.kind == UPDATE and may_cascade(event, self._keys)}
         counters = self._status.counters
@@ -587,7 +589,7 @@ class _Tracker:
             self._unsynced |= altered
             self._set_counters({})
 
-    def _set_counters(self, changed: Dict[bytes, bytes], written: Optional[Set[bytes]] = None) -> None:
+    def _set_counters(self, changed: dict[bytes, bytes], written: set[bytes] | None = None) -> None:
         """Set the counters in `changed`, and reset those that the store's own statements have moved."""
         expected = {**self._status.counters, **changed}
         self._status = self._current_status(written)
@@ -615,20 +617,20 @@ def _resists_events(table: Table, event: Rows, keys: ForeignKeys) -> bool:
     return not table.has_key and is_volatile and may_cascade(event, keys)
 
 
-def _redefined_tables(old: Schema, new: Schema) -> Set[bytes]:
+def _redefined_tables(old: Schema, new: Schema) -> set[bytes]:
     return {name for name in old.tables.keys() | new.tables.keys() if old.tables.get(name) != new.tables.get(name)}
 
 
-def _followers(parents: Set[bytes], *all_keys: ForeignKeys) -> Set[bytes]:
+def _followers(parents: set[bytes], *all_keys: ForeignKeys) -> set[bytes]:
     """Return the tables to which changes of `parents` can cascade, directly or not."""
-    found: Set[bytes] = set()
+    found: set[bytes] = set()
     while parents:
         parents = {child for keys in all_keys for parent in parents for child in keys.followers.get(parent, ())} - found
         found |= parents
     return found
 
 
-def _cascaded_tables(events: List[Event], affected: Set[bytes], old: ForeignKeys, new: ForeignKeys) -> Set[bytes]:
+def _cascaded_tables(events: list[Event], affected: set[bytes], old: ForeignKeys, new: ForeignKeys) -> set[bytes]:
     """Return the tables that a foreign key may have changed in a request that replaces the tables `affected`."""
     positions = [index for index, event in enumerate(events) if isinstance(event, bytes)] or [0]
     parents = set()
@@ -641,7 +643,7 @@ def _cascaded_tables(events: List[Event], affected: Set[bytes], old: ForeignKeys
     return _followers(parents, old, new)
 
 
-def _tables_of_release_0_2(schema: Schema, events: List[Event], *all_keys: ForeignKeys) -> Set[bytes]:
+def _tables_of_release_0_2(schema: Schema, events: list[Event], *all_keys: ForeignKeys) -> set[bytes]:
     """Return the tables that release 0.2.0 replaces, often needlessly. An update includes them if they fit.
 
     Replicas of both releases vote together during a roll-out, so they must give the same update.
@@ -656,7 +658,7 @@ def _tables_of_release_0_2(schema: Schema, events: List[Event], *all_keys: Forei
     }
 
 
-def _undo_additions(old: Schema, new: Schema, rows: List[Rows], before: Status, after: Status) -> bytes:
+def _undo_additions(old: Schema, new: Schema, rows: list[Rows], before: Status, after: Status) -> bytes:
     """Return the undo of a change that has replaced none of the old tables."""
     records = _net_records([event for event in rows if event.table in old.tables])[1]
     records += _moved_counters(old.tables, before, after)[1]
@@ -664,10 +666,10 @@ def _undo_additions(old: Schema, new: Schema, rows: List[Rows], before: Status, 
     return pack_fields([*records, pack_fields([b"schema", *old.options]), pack_fields([b"objects", *old.objects])])
 
 
-def _net_records(events: List[Rows]) -> Tuple[List[bytes], List[bytes]]:
+def _net_records(events: list[Rows]) -> tuple[list[bytes], list[bytes]]:
     """Return the records of the net effect, and those that undo it."""
-    forward: List[bytes] = []
-    backward: List[bytes] = []
+    forward: list[bytes] = []
+    backward: list[bytes] = []
     for table, layout, gone, new in net_changes(events):
         for records, deleted, written in ((forward, gone, new), (backward, new, gone)):
             for kind, images in ((DELETE, deleted), (WRITE, written)):
@@ -675,7 +677,7 @@ def _net_records(events: List[Rows]) -> Tuple[List[bytes], List[bytes]]:
     return forward, backward
 
 
-def _moved_counters(tables: Iterable[bytes], before: Status, after: Status) -> Tuple[List[bytes], List[bytes]]:
+def _moved_counters(tables: Iterable[bytes], before: Status, after: Status) -> tuple[list[bytes], list[bytes]]:
     """Return the records that set the counters that have moved, and those that reset them."""
     known = before.counters.keys() & after.counters.keys() & set(tables)
     moved = sorted(name for name in known if before.counters[name] != after.counters[name])
@@ -683,7 +685,7 @@ def _moved_counters(tables: Iterable[bytes], before: Status, after: Status) -> T
     return new, old
 
 
-def _drop_records(tables: Set[bytes]) -> List[bytes]:
+def _drop_records(tables: set[bytes]) -> list[bytes]:
     return [pack_fields([b"drop", name]) for name in sorted(tables)]
 
 

@@ -6,8 +6,8 @@ it gives an InnoDB table a new id, and with other engines it shows in the row co
 """
 
 import re
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Iterable, Set
 
 from exec_wrapper.stores.files.selection import Exclusions
 from exec_wrapper.stores.files.tree import FileTree
@@ -26,8 +26,8 @@ class TableWatch:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._watch = FileWatch(FileTree(connection.directory, Exclusions(_NOT_OF_TABLES)), file_watches_max=0)
-        self._files: Set[bytes] = set()
-        self.ids: Set[Row] = set()
+        self._files: set[bytes] = set()
+        self.ids: set[Row] = set()
         """The name and the id of each InnoDB table, as of `reset`."""
 
     def close(self) -> None:
@@ -49,13 +49,13 @@ class TableWatch:
                 return bool(self._files)
             self._files.add(_EVERYTHING)  # The database was dropped.
 
-    def touched(self, tables: Iterable[Table]) -> Set[bytes]:
+    def touched(self, tables: Iterable[Table]) -> set[bytes]:
         """Return the tables whose storage was replaced, altered or renamed since `reset`."""
         self.has_noticed()
         files = self._files | {_table_part(name.partition(b"/")[2]) for name, _ in self.ids ^ self._read_ids()}
         return {table.name for table in tables if table.file in files or _EVERYTHING in files}
 
-    def _read_ids(self) -> Set[Row]:
+    def _read_ids(self) -> set[Row]:
         rows = self._connection.query(b"SELECT name, table_id FROM information_schema.innodb_sys_tables")
         return {row for row in rows if row[0].startswith(self._connection.directory.name.encode() + b"/")}
 

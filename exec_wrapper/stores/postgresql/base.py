@@ -2,10 +2,11 @@
 
 import string
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, Callable, Generic, Iterator, List, Optional, Tuple
+from typing import Any, Generic
 
 import psycopg2
 
@@ -28,7 +29,7 @@ _SURVIVES_CRASH = """
                     AND relnamespace <> 'spare_capture'::regnamespace)
 """
 
-Execute = Callable[[str], List[Tuple[Any, ...]]]
+Execute = Callable[[str], list[tuple[Any, ...]]]
 
 # An expression or a predicate would run the service's code, so only the structure of such an index is checked.
 _INDEXES = """
@@ -79,7 +80,7 @@ class BaseStore(ABC, Generic[SessionT]):
     def close(self) -> None:
         self._connection.close()
 
-    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+    def resume(self, mark: str, keep: Callable[[str], None] | None) -> None:
         """See `ResumableStore`. All sequences are set, because a crash advances or resets them."""
         with self._connection.errors():
             self._connect()
@@ -105,7 +106,7 @@ class BaseStore(ABC, Generic[SessionT]):
             if is_outdated:
                 raise OutdatedDatabase("another release has set up PostgreSQL")
 
-    def mark(self) -> Optional[str]:
+    def mark(self) -> str | None:
         with self._connection.errors():
             if not self._session.query(_SURVIVES_CRASH)[0][0]:
                 self._history.clear()
@@ -131,11 +132,11 @@ class BaseStore(ABC, Generic[SessionT]):
         """See `CheckedStore`."""
         return check_postgresql(directory, lambda statement: self._session.query(statement))
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""
         return list(self.describe_state(iter(unpack_fields(update))))
 
-    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[tuple[str, bytes]]:
         return describe_postgresql(records)
 
     def dump(self, path: Path) -> None:
@@ -145,7 +146,7 @@ class BaseStore(ABC, Generic[SessionT]):
             with path.open("wb") as file, closing(lines):
                 file.writelines(lines)
 
-    def _read_fingerprint(self, marked: str) -> Tuple[List[str], str]:
+    def _read_fingerprint(self, marked: str) -> tuple[list[str], str]:
         """Like `Session.schema_changes`, with a fingerprint that can be compared with the `marked` one."""
         return self._session.schema_changes()
 
@@ -158,7 +159,7 @@ class BaseStore(ABC, Generic[SessionT]):
         return self._connection.history
 
     @property
-    def _pg_dump(self) -> List[str]:
+    def _pg_dump(self) -> list[str]:
         address = ["--host=" + self.socket_directory, "--username=root", "--dbname=" + self.database]
         return [POSTGRESQL_PROGRAMS + "/pg_dump", *address]
 
@@ -171,25 +172,25 @@ def check_postgresql(directory: Path, execute: Execute) -> Check:
     `execute` runs statements on the store's current connection.
     """
     yield from check_postgresql_pages(directory)
-    indexes: List[int] = []
+    indexes: list[int] = []
     yield Query(lambda: indexes.extend(row[0] for row in execute(_INDEXES)))
     for index in indexes:
         yield Query(partial(_check_index, execute, index))
 
 
-def _check_index(execute: Execute, index: int) -> Optional[Uncovered]:
+def _check_index(execute: Execute, index: int) -> Uncovered | None:
     if execute(_IS_LOCKED)[0][0]:  # The transaction of an SQL client stays open between its requests.
         return BUSY
-    for _, name, table, is_plain in execute(_INDEXES + " AND c.oid = %d" % index):
+    for _, name, table, is_plain in execute(_INDEXES + f" AND c.oid = {index}"):
         execute("BEGIN; SET LOCAL lock_timeout = 100")
         try:
             execute(_CHECK.format(index=index, table=table, is_plain=is_plain, bytes_max=QUERIED_BYTES_MAX))
         except psycopg2.Error as error:
             if error.pgcode in _CORRUPTED:
-                raise Damage("PostgreSQL's index %s is broken, or does not match its table" % name) from None
+                raise Damage(f"PostgreSQL's index {name} is broken, or does not match its table") from None
             if error.pgcode == _LOCK_TIMEOUT:
                 return BUSY
-            return Uncovered("amcheck has failed on the index %s with SQLSTATE %s" % (name, error.pgcode))
+            return Uncovered(f"amcheck has failed on the index {name} with SQLSTATE {error.pgcode}")
         finally:
             execute("ROLLBACK")
     return None

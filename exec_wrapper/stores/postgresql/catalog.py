@@ -23,26 +23,27 @@ Tables and sequences are named as `schema.name`, quoted where SQL needs it.
 
 import re
 from collections import defaultdict
-from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence, Tuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from exec_wrapper.stores.store import UnsupportedChange
 
-Query = Callable[[str], List[Tuple[Any, ...]]]
-LookUp = Callable[..., List[Tuple[Any, ...]]]
+Query = Callable[[str], list[tuple[Any, ...]]]
+LookUp = Callable[..., list[tuple[Any, ...]]]
 """Executes a query whose parameters `$1` and `$2` are lists of OIDs."""
 
 OF_SERVICE = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'spare_capture')"
 """The condition on `pg_namespace n` for a schema of the service."""
 
 _UNSUPPORTED_KINDS = {"m": "a materialized view", "f": "a foreign table"}
-_RELATIONS = """
+_RELATIONS = f"""
     SELECT c.oid, c.oid::regclass::text, c.relkind, c.relpersistence = 'u',
         (SELECT seqcache FROM pg_sequence WHERE seqrelid = c.oid),
         EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R'))
             OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid AND ev_enabled IN ('A', 'R'))
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE c.relkind IN ('r', 'S', 'm', 'f') AND {of_service}
-""".format(of_service=OF_SERVICE)
+    WHERE c.relkind IN ('r', 'S', 'm', 'f') AND {OF_SERVICE}
+"""
 _PLAIN_TYPES = "{bool,int2,int4,int8,float4,float8,numeric,text,varchar,bpchar,bytea,date,time,uuid,inet,cidr}"
 """The server reads back every value of these types from the text that it prints, as it does for enums and timestamps.
 
@@ -70,15 +71,15 @@ _TABLES = """
     FROM pg_class c WHERE c.oid = ANY ($1::oid[])
 """
 # Each column's table, and the fields of `_Column`.
-_COLUMNS = """
+_COLUMNS = f"""
     SELECT attrelid, attnum, quote_ident(attname), attgenerated <> '', t.oid >= 16384 AND typtype <> 'e',
         typtype = 'e' OR t.oid = ANY ('{{timestamp,timestamptz}}'::regtype[]) AND atttypmod IN (-1, 6)
-            OR (CASE typcategory WHEN 'A' THEN typelem ELSE t.oid END) = ANY ('{plain}'::regtype[]),
+            OR (CASE typcategory WHEN 'A' THEN typelem ELSE t.oid END) = ANY ('{_PLAIN_TYPES}'::regtype[]),
         CASE WHEN t.oid <> ALL ('{{bool,int4,int8,text,varchar}}'::regtype[])
             THEN spare_capture.printer(atttypid, 't.' || quote_ident(attname)) END
     FROM pg_attribute, LATERAL (SELECT * FROM pg_type WHERE oid = atttypid OFFSET 0) t
     WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 ORDER BY 1, 2
-""".format(plain=_PLAIN_TYPES)
+"""
 # Each index's table, OID and name, its columns if it is the primary key, and whether it is in `Table.computed_indexes`.
 _INDEXES = """
     SELECT indrelid, indexrelid, quote_ident(relname), CASE WHEN indisprimary THEN indkey[:indnkeyatts - 1] END,
@@ -88,17 +89,17 @@ _INDEXES = """
 """
 _TYPE_VERSIONS = """
     SELECT attrelid, attnum, concat_ws(' ', atttypid, atttypmod, CASE WHEN atttypid >= 16384 THEN (
-        %s SELECT sum((SELECT relnatts FROM pg_class WHERE oid = (SELECT typrelid FROM pg_type WHERE oid = type)))
+        {} SELECT sum((SELECT relnatts FROM pg_class WHERE oid = (SELECT typrelid FROM pg_type WHERE oid = type)))
         FROM parts WHERE type >= 16384
     ) END) FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attnum > 0
-""" % PARTS.format("atttypid")
+""".format(PARTS.format("atttypid"))
 # The indexes on a composite type that has lost an attribute. That can make keys equal, which release 0.3.0 accepted.
 _AMBIGUOUS_INDEXES = """
     SELECT attrelid FROM pg_attribute
     WHERE attrelid = ANY (ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY ($1::oid[]))) AND EXISTS (
-        %s SELECT FROM parts WHERE EXISTS (SELECT FROM pg_attribute
+        {} SELECT FROM parts WHERE EXISTS (SELECT FROM pg_attribute
             WHERE attrelid = (SELECT typrelid FROM pg_type WHERE oid = type) AND attisdropped OFFSET 0))
-""" % PARTS.format("atttypid")
+""".format(PARTS.format("atttypid"))
 _CALLERS = "SELECT relation FROM spare_capture.index_functions WHERE relation = ANY ($1::oid[])"
 CONVERTED_TYPES = """
     SELECT castsource FROM pg_cast WHERE castcontext = 'i' AND castsource >= 16384 AND castsource <> opcintype
@@ -108,7 +109,7 @@ ambiguous."""
 # Each table's `Table.lookup`. `$2` has the indexes from `_AMBIGUOUS_INDEXES`, which it must not use.
 # The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
 # so both sides are cast to the base type. The text of a `tsquery` omits parentheses by which its operators compare.
-_LOOKUPS = """
+_LOOKUPS = f"""
     SELECT c.oid, (
         SELECT condition FROM (
             SELECT * FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid
@@ -132,10 +133,10 @@ _LOOKUPS = """
                 ) SELECT base FROM bases WHERE next = 0
             ) b
             HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position]
-                AND opcname <> 'tsquery_ops' AND base NOT IN ({converted}))
+                AND opcname <> 'tsquery_ops' AND base NOT IN ({CONVERTED_TYPES}))
         ) usable (condition) ORDER BY indisprimary DESC, indexrelid LIMIT 1
     ) FROM unnest($1::oid[]) c (oid)
-""".format(converted=CONVERTED_TYPES)
+"""
 # Each row has a table (or NULL for a domain), a statement that suspends something, and one that restores it. An update
 # of a row in pg_class or pg_index also makes the server forget the expressions that it has cached for the relation.
 _SWITCHES = """
@@ -188,15 +189,15 @@ class Table(NamedTuple):
     """A table that holds rows; a partitioned table is represented by its partitions. Column names are quoted."""
 
     oid: int
-    columns: List[str]
-    key: List[str]
+    columns: list[str]
+    key: list[str]
     """The columns of the primary key; empty if there is none."""
-    key_index: Optional[str]
+    key_index: str | None
     is_referenced: bool
     restored_columns: Sequence[str] = ()
     """The order that the columns have once the table is restored from the output of `pg_dump`."""
     generated_columns: Sequence[str] = ()
-    lookup: Optional[str] = None
+    lookup: str | None = None
     """A condition that finds the row `t` for the row `given` through a unique index, if there is a suitable one."""
     has_plain_types: bool = False
     computed_indexes: Sequence[int] = ()
@@ -216,7 +217,7 @@ class Table(NamedTuple):
 
     def image(self, columns: Sequence[str]) -> str:
         """Return SQL for the exact text of these columns of the row `t`."""
-        return "ROW(%s)::text" % ",".join(self.printers.get(column, "t." + column) for column in columns)
+        return "ROW({})::text".format(",".join(self.printers.get(column, "t." + column) for column in columns))
 
 
 class SequenceInfo(NamedTuple):
@@ -230,8 +231,8 @@ class SequenceInfo(NamedTuple):
 class Catalog(NamedTuple):
     """The service's tables and sequences, in the order of their names."""
 
-    tables: Dict[str, Table]
-    sequences: Dict[str, SequenceInfo]
+    tables: dict[str, Table]
+    sequences: dict[str, SequenceInfo]
 
 
 def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
@@ -241,16 +242,16 @@ def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
         UnsupportedChange: the database has a relation that cannot be replicated.
     """
 
-    def look_up(statement: str, *lists: List[int]) -> List[Tuple[Any, ...]]:
-        return query(re.sub(r"\$(\d)", lambda found: "'{%s}'" % str(lists[int(found[1]) - 1])[1:-1], statement))
+    def look_up(statement: str, *lists: list[int]) -> list[tuple[Any, ...]]:
+        return query(re.sub(r"\$(\d)", lambda found: f"'{{{str(lists[int(found[1]) - 1])[1:-1]}}}'", statement))
 
     catalog, listed = Catalog({}, {}), sorted(query(relations), key=lambda row: row[1])
     tables = read_tables(look_up, [row[0] for row in listed if row[2] == "r"])
     for oid, name, kind, is_unlogged, cache_size, fires_on_replicas in listed:
         if kind in _UNSUPPORTED_KINDS:
-            raise UnsupportedChange("%s is %s, which cannot be replicated" % (name, _UNSUPPORTED_KINDS[kind]))
+            raise UnsupportedChange(f"{name} is {_UNSUPPORTED_KINDS[kind]}, which cannot be replicated")
         if fires_on_replicas:
-            raise UnsupportedChange("table %s has an ALWAYS or REPLICA trigger or rule; it would fire twice" % name)
+            raise UnsupportedChange(f"table {name} has an ALWAYS or REPLICA trigger or rule; it would fire twice")
         if kind == "S":
             catalog.sequences[name] = SequenceInfo(oid, is_unlogged, cache_size)
         else:
@@ -264,14 +265,14 @@ class _Column(NamedTuple):
     is_generated: bool
     has_own_type: bool
     is_plain: bool
-    printer: Optional[str]
+    printer: str | None
 
 
-def read_tables(look_up: LookUp, oids: List[int]) -> Dict[int, Table]:
+def read_tables(look_up: LookUp, oids: list[int]) -> dict[int, Table]:
     """Return some tables. `restored_columns` is right only if their parents are among them."""
 
-    def by_table(statement: str, tables: List[int], *more: List[int]) -> Dict[int, List[Any]]:
-        found: Dict[int, List[Any]] = defaultdict(list)
+    def by_table(statement: str, tables: list[int], *more: list[int]) -> dict[int, list[Any]]:
+        found: dict[int, list[Any]] = defaultdict(list)
         for row in look_up(statement, tables, *more) if tables else ():
             found[row[0]].append(row[1:])
         return found
@@ -314,7 +315,7 @@ def read_tables(look_up: LookUp, oids: List[int]) -> Dict[int, Table]:
     return tables
 
 
-def _restored_columns(oid: int, inheritance: Dict[int, Tuple[List[str], List[int]]]) -> List[str]:
+def _restored_columns(oid: int, inheritance: dict[int, tuple[list[str], list[int]]]) -> list[str]:
     """Return the order of a table's columns after a restore.
 
     `CREATE TABLE ... INHERITS` puts inherited columns first, even if the parent got them after the child's own.

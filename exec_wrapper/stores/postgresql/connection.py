@@ -1,7 +1,8 @@
 """The connection that the parts of a PostgreSQL store share. It outlives the sessions that it holds."""
 
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Generic, Iterator, Optional, Tuple, TypeVar
+from typing import Generic, TypeVar
 
 import psycopg2
 
@@ -17,7 +18,7 @@ class Connection(Generic[SessionT]):
 
     def __init__(self, store_name: str, database: str) -> None:
         self._store_name, self._database = store_name, database
-        self._opened: Optional[Tuple[SessionT, History]] = None
+        self._opened: tuple[SessionT, History] | None = None
 
     def open(self, session: SessionT) -> None:
         """Take over a session whose database has the store's own objects."""
@@ -47,9 +48,9 @@ class Connection(Generic[SessionT]):
         except (psycopg2.Error, OSError) as error:
             # Further lines quote rows, and the message of a data error quotes a value. Both may be users' secrets.
             message = type(error).__name__ if isinstance(error, psycopg2.DataError) else str(error).split("\n")[0]
-            raise StoreError("PostgreSQL database %s: %s" % (self._database, message)) from error
+            raise StoreError(f"PostgreSQL database {self._database}: {message}") from error
 
-    def _require_open(self) -> Tuple[SessionT, History]:
+    def _require_open(self) -> tuple[SessionT, History]:
         if self._opened is None:
-            raise StoreError("the store %s is not open" % self._store_name)
+            raise StoreError(f"the store {self._store_name} is not open")
         return self._opened

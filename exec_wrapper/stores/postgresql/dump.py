@@ -2,9 +2,10 @@
 
 import re
 from collections import deque
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, Iterator, List, Optional, Set, Tuple
+from typing import Any
 
 import psycopg2
 from psycopg2.extensions import TRANSACTION_STATUS_IDLE, quote_ident
@@ -90,7 +91,7 @@ def _restored(archive: Path) -> Iterator[bytes]:
             "If a later version of pg_dump wrote the archive, convert it there with `pg_restore --file=site.sql`."
             " Otherwise it is truncated or damaged: create or copy it again."
         )
-        raise DumpError("cannot read the dump: %s" % error, remedy) from error
+        raise DumpError(f"cannot read the dump: {error}", remedy) from error
 
 
 class _Loader:
@@ -102,10 +103,10 @@ class _Loader:
         self._splitter = Splitter(script.lines)
         self._pieces = iter(self._splitter)
         self._ending = Ending(POSTGRESQL, notes)
-        self._database: Optional[bytes] = None
+        self._database: bytes | None = None
         """The database to which the script has connected last."""
-        self._filled: Set[bytes] = set()
-        self._settings: List[Tuple[Optional[bytes], Piece, "re.Match[bytes]"]] = []
+        self._filled: set[bytes] = set()
+        self._settings: list[tuple[bytes | None, Piece, re.Match[bytes]]] = []
         """The statements that match `_DATABASE_SETTING`, each with the database in whose part of the script it is."""
         connection.notices = deque(maxlen=NOTES_MAX)
 
@@ -141,7 +142,7 @@ class _Loader:
             is_wanted = self._keeps_settings and found[1] and (database is None or database in self._filled)
             if not (is_wanted and self._attempt(statement.replaced(*found.span(1), own).text)):
                 name = shown(statement.text[slice(*found.span(2))])
-                self._notes.add("the setting %s is left out; add it to `settings` under [postgresql]" % name)
+                self._notes.add(f"the setting {name} is left out; add it to `settings` under [postgresql]")
 
     def _attempt(self, text: bytes) -> bool:
         """Execute a statement, and return whether the server accepts it."""
@@ -159,7 +160,7 @@ class _Loader:
             cursor.execute("SELECT datcollate FROM pg_catalog.pg_database WHERE datname = current_catalog")
             (own,) = cursor.fetchone()
         if quoted.strip("'").partition(".")[0].lower() != own.partition(".")[0].lower():
-            self._notes.add("the database's locale %s is left out: text is sorted as in %s" % (quoted, own))
+            self._notes.add(f"the database's locale {quoted} is left out: text is sorted as in {own}")
 
     def _is_left_out(self, statement: Piece) -> bool:
         code = statement.code
@@ -181,11 +182,11 @@ class _Loader:
         if self._database is not None:
             self._filled.add(self._database)
         if len(self._filled) > 1:
-            cause = "the dump contains several databases (%s)" % ", ".join(map(shown, sorted(self._filled)))
+            cause = "the dump contains several databases ({})".format(", ".join(map(shown, sorted(self._filled))))
             raise DumpError(cause, "Dump only the service's database, with `pg_dump NAME`.")
 
     def _execute(self, statement: Piece) -> None:
-        where = "line %d" % statement.line_number
+        where = f"line {statement.line_number}"
         if b"\0" in statement.text:  # The client library would send only the text before it.
             raise DumpError(where + " has a zero byte", "The file is damaged, or is no SQL dump. Create it again.")
         data = _CopyData(self._pieces) if COPY_FROM_STDIN.match(statement.code) else None
@@ -203,7 +204,7 @@ class _Loader:
             if data is not None:
                 data.drain()  # A row that was cut is better reported as a truncated dump.
             # Keep only the first line: the others quote rows, which may contain users' secrets.
-            cause = "%s: PostgreSQL error: %s" % (where, str(error).split("\n")[0])
+            cause = "{}: PostgreSQL error: {}".format(where, str(error).split("\n")[0])
             raise DumpError(cause, _REMEDIES.get(error.pgcode, _ANY_REMEDY)) from error
         self._judge_notices(where)
         self._follow_settings(where, statement.text.isascii() and (data is None or data.is_ascii))
@@ -223,7 +224,7 @@ class _Loader:
         while self._connection.notices:
             level, _, message = self._connection.notices.popleft().split("\n")[0].partition(":")
             if "will be truncated" in message:
-                raise DumpError("%s would not be stored unchanged: %s" % (where, message), "Shorten the name.")
+                raise DumpError(f"{where} would not be stored unchanged: {message}", "Shorten the name.")
             if level == "WARNING":
                 self._notes.add("PostgreSQL warns: " + message)
 
@@ -232,9 +233,9 @@ class _Loader:
         self._splitter.has_standard_strings = setting("standard_conforming_strings") == "on"
         encoding = setting("client_encoding")
         if encoding in _UNSAFE_ENCODINGS:
-            raise DumpError("the dump uses the encoding %s, which an import does not read" % encoding, _UTF8)
+            raise DumpError(f"the dump uses the encoding {encoding}, which an import does not read", _UTF8)
         if self._is_transcoded and not was_ascii and encoding != "UTF8":
-            raise DumpError("%s was in %s before the file was converted to UTF-16" % (where, encoding), _UTF8)
+            raise DumpError(f"{where} was in {encoding} before the file was converted to UTF-16", _UTF8)
 
 
 @contextmanager
@@ -253,7 +254,7 @@ class _CopyData:
     def __init__(self, pieces: Iterator[Piece]) -> None:
         self._pieces = pieces
         self._has_ended = False
-        self._error: Optional[DumpError] = None
+        self._error: DumpError | None = None
         self.is_ascii = True
 
     def read(self, size: int) -> bytes:

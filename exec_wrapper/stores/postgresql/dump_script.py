@@ -4,7 +4,8 @@ Source: "Lexical Structure", "COPY" and "psql" in PostgreSQL's documentation.
 """
 
 import re
-from typing import Iterator, Match
+from collections.abc import Iterator
+from re import Match
 
 from exec_wrapper.stores.dumps.ending import refuse_program_message
 from exec_wrapper.stores.dumps.errors import DumpError, client_command, truncated
@@ -73,7 +74,7 @@ class Splitter:
             yield scanner.finish(Kind.STATEMENT)
             return
         if not scanner.peek(_REST_OF_COPY_LINE):
-            raise DumpError("line %d continues after COPY" % scanner.line_number, "Put COPY on a line of its own.")
+            raise DumpError(f"line {scanner.line_number} continues after COPY", "Put COPY on a line of its own.")
         scanner.take_rest(b" ")
         statement = scanner.finish(Kind.STATEMENT)
         yield statement
@@ -83,7 +84,7 @@ class Splitter:
             yield data
             if data.text in END_OF_DATA:
                 return
-        raise truncated("it ends inside the data of the COPY in line %d" % statement.line_number)
+        raise truncated(f"it ends inside the data of the COPY in line {statement.line_number}")
 
     def _take_statement(self) -> None:
         scanner = self._scanner

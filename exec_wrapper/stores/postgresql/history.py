@@ -9,7 +9,7 @@ crash, the net effect of the records since a mark is therefore exactly what sepa
 
 import json
 import os
-from typing import Any, Dict, List, NamedTuple, Tuple
+from typing import Any, NamedTuple
 
 from exec_wrapper.stores.postgresql.session import Session
 from exec_wrapper.stores.store import CannotResume
@@ -33,10 +33,10 @@ _UNDONE_BYTES_MAX = 64 * 1024 * 1024
 class Past(NamedTuple):
     """The history from one mark on."""
 
-    sequences: Dict[str, str]
+    sequences: dict[str, str]
     fingerprint: str
     """Both as they were at the mark."""
-    rows: Dict[int, Tuple[List[bytes], List[bytes]]]
+    rows: dict[int, tuple[list[bytes], list[bytes]]]
     """The rows that were removed and those that were added, by the OID of their table."""
 
 
@@ -48,7 +48,7 @@ class History:
         self.number = int(session.query(_CREATE)[0][0])
         """The number of the latest mark; 0 without one."""
 
-    def mark(self, sequences: Dict[str, str], fingerprint: str) -> str:
+    def mark(self, sequences: dict[str, str], fingerprint: str) -> str:
         """Add a mark. A random token tells it from the marks of other databases.
 
         Release 0.3.0 rejects a mark with a version, and so rebuilds a database whose objects it could not use.
@@ -56,13 +56,13 @@ class History:
         token, self.number = os.urandom(16).hex(), self.number + 1
         insert = "INSERT INTO spare_capture.history (mark, image) VALUES (%s, %s)"
         self._session.query(insert, [self.number, json.dumps([token, sequences, fingerprint])])
-        return "%d %s %s" % (self.number, token, self._session.version)
+        return f"{self.number} {token} {self._session.version}"
 
-    def take_log(self) -> List[Tuple[Any, ...]]:
+    def take_log(self) -> list[tuple[Any, ...]]:
         """Empty the log of the triggers into the history, and return its rows."""
         return self._session.query(_TAKE_LOG, [self.number, self.number > 0])
 
-    def add(self, relation: int, is_new: bool, rows: List[bytes]) -> None:
+    def add(self, relation: int, is_new: bool, rows: list[bytes]) -> None:
         """Record rows that the store inserts or deletes in the current transaction."""
         if self.number:
             insert = "INSERT INTO spare_capture.history SELECT %s, %s, %s, unnest(%s::text[])"

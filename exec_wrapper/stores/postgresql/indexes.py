@@ -10,7 +10,7 @@ index as invalid, so that no query uses it. If it enforces a constraint, new row
 
 # ruff: noqa: S608 - names and expressions are printed by the server
 
-from typing import Collection, List, Optional
+from collections.abc import Collection
 
 import psycopg2
 
@@ -24,7 +24,7 @@ _INCOMPLETE = """
     WHERE indrelid = %d AND (indisunique OR indisexclusion) AND file = pg_relation_filenode(index) ORDER BY 1
 """
 # A key has no operator here if a query could not search the index for it.
-_KEYS = """
+_KEYS = f"""
     SELECT indexrelid::regclass::text, (SELECT quote_ident(relname) FROM pg_class WHERE oid = indrelid),
         coalesce(pg_get_expr(indpred, indrelid), 'true'), ARRAY(
             SELECT ARRAY[concat('(', pg_get_indexdef(indexrelid, attnum, false), ')',
@@ -34,16 +34,16 @@ _KEYS = """
                 JOIN pg_operator o ON o.oid = amopopr JOIN pg_type t ON t.oid = atttypid
                 WHERE c.oid = indclass[attnum - 1] AND amname = 'btree' AND indisvalid AND typtype IN ('b', 'e', 'r')
                 AND (amoplefttype, amoprighttype, amopstrategy) = (opcintype, opcintype, 3)
-                AND t.oid NOT IN ({})
+                AND t.oid NOT IN ({CONVERTED_TYPES})
             )] FROM pg_attribute WHERE attrelid = indexrelid AND attnum BETWEEN 1 AND indnkeyatts ORDER BY attnum
         )
     FROM pg_index WHERE indexrelid = ANY (%s::oid[]) AND num_nonnulls(indexprs, indpred) > 0
     AND (indisvalid OR indexrelid IN (SELECT index FROM spare_capture.incomplete_indexes)) ORDER BY 1
-""".format(CONVERTED_TYPES)
+"""
 _REMEDY = "let its functions depend only on their arguments and be usable by the table's owner, then REINDEX it"
 
 
-def require_indexable(session: Session, name: str, rows: List[bytes], only: Optional[Collection[int]] = None) -> None:
+def require_indexable(session: Session, name: str, rows: list[bytes], only: Collection[int] | None = None) -> None:
     """Raise `UnsupportedChange` unless a copy would index these rows of the table `name` as this replica has.
 
     `only` limits the check to the indexes with these OIDs.
@@ -52,7 +52,7 @@ def require_indexable(session: Session, name: str, rows: List[bytes], only: Opti
     if not rows or not table.computed_indexes:
         return
     for (index,) in session.query(_INCOMPLETE % table.oid) if only is None else ():
-        raise UnsupportedChange("index %s fails for stored rows, and cannot check new ones; %s" % (index, _REMEDY))
+        raise UnsupportedChange(f"index {index} fails for stored rows, and cannot check new ones; {_REMEDY}")
     if not table.calls_functions:
         return
     with session.transaction(), session.guarded(name):
@@ -63,32 +63,32 @@ def require_indexable(session: Session, name: str, rows: List[bytes], only: Opti
                 if is_operating_error(error):
                     raise
                 cause = type(error).__name__  # The message may quote a value.
-                raise UnsupportedChange("index %s fails on other replicas (%s); %s" % (index, cause, _REMEDY)) from None
+                raise UnsupportedChange(f"index {index} fails on other replicas ({cause}); {_REMEDY}") from None
             if not is_equal:
-                raise UnsupportedChange("index %s would have other keys on other replicas; %s" % (index, _REMEDY))
+                raise UnsupportedChange(f"index {index} would have other keys on other replicas; {_REMEDY}")
 
 
 def _has_keys(
-    session: Session, name: str, rows: List[bytes], alias: str, predicate: str, keys: List[List[str]]
+    session: Session, name: str, rows: list[bytes], alias: str, predicate: str, keys: list[list[str]]
 ) -> bool:
     """Compute the rows' keys again, and return whether the index has them. `keys` has each expression and its operator.
 
     A search for NULL needs another condition than one for a value, so each pattern of NULLs takes a query of its own.
     """
-    values = ",".join("%s k%d" % (key, at) for at, (key, _) in enumerate(keys))
+    values = ",".join(f"{key} k{at}" for at, (key, _) in enumerate(keys))
     given = session.given(name, rows, alias)
-    computed = "(SELECT %s FROM %s WHERE %s OFFSET 0) spare_keys" % (values, given, predicate)
-    nulls = "ARRAY[%s]" % ",".join("num_nulls(k%d)" % at for at in range(len(keys)))
+    computed = f"(SELECT {values} FROM {given} WHERE {predicate} OFFSET 0) spare_keys"
+    nulls = "ARRAY[{}]".format(",".join(f"num_nulls(k{at})" for at in range(len(keys))))
     confine = CONFINE % session.tables[name].oid
     session.query("SAVEPOINT search; SET LOCAL enable_seqscan = off; SET TRANSACTION READ ONLY;" + confine)
-    patterns = session.query("SELECT DISTINCT %s FROM %s" % (nulls, computed))
+    patterns = session.query(f"SELECT DISTINCT {nulls} FROM {computed}")
     for (pattern,) in patterns if all(operator for _, operator in keys) else ():
         conditions = (
-            key + (" IS NULL" if pattern[at] else " %s spare_keys.k%d" % (operator, at))
+            key + (" IS NULL" if pattern[at] else f" {operator} spare_keys.k{at}")
             for at, (key, operator) in enumerate(keys)
         )
-        search = "SELECT FROM ONLY %s WHERE %s AND %s OFFSET 0" % (name, predicate, " AND ".join(conditions))
-        missing_keys = "SELECT 1 FROM %s WHERE %s = ARRAY%s AND NOT EXISTS (%s)" % (computed, nulls, pattern, search)
+        search = "SELECT FROM ONLY {} WHERE {} AND {} OFFSET 0".format(name, predicate, " AND ".join(conditions))
+        missing_keys = f"SELECT 1 FROM {computed} WHERE {nulls} = ARRAY{pattern} AND NOT EXISTS ({search})"
         if session.query(missing_keys):
             return False
     session.query("ROLLBACK TO search; RELEASE search")

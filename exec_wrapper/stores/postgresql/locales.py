@@ -28,6 +28,7 @@ def require_same_locale(of_state: str, of_database: str) -> None:
     """Raise `StoreError` if the two differ."""
     if of_state != of_database:
         raise StoreError(
-            'the state has the locale {0}, but this image has {1}; build it with locale = "{0}" under [postgresql],'
-            " or move the data with an SQL dump".format(of_state, of_database)
+            f"the state has the locale {of_state}, but this image has {of_database}; "
+            f'build it with locale = "{of_state}" under [postgresql],'
+            " or move the data with an SQL dump"
         )

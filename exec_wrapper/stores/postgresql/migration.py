@@ -19,9 +19,10 @@ import heapq
 import re
 import struct
 from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import chain, groupby, islice
-from typing import Callable, Container, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple
+from typing import NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.stores.postgresql.catalog import Table
@@ -41,7 +42,7 @@ The origin is `n` for the new content, and `r` or `d` for the kind of a record i
 _SURPLUS = struct.Struct(">32sq")
 """The digest of a row, and how much more often it occurs among the new rows than among the derived ones."""
 
-Batch = Tuple[bytes, bytes, List[bytes]]
+Batch = tuple[bytes, bytes, list[bytes]]
 """`rows` or `delete`, a table, and rows."""
 
 
@@ -49,12 +50,12 @@ class Derivation(NamedTuple):
     """What becomes of the rows of an old table."""
 
     table: bytes
-    columns: List[bytes]
+    columns: list[bytes]
     unusual: Sequence[bytes] = ()
     """COLUMNs that blank out all of a new row but its kept values of `Table.unusual_types`; empty if it has none."""
 
 
-Plan = Dict[bytes, Derivation]
+Plan = dict[bytes, Derivation]
 """By the name of the old table."""
 
 
@@ -84,7 +85,7 @@ def guess_plan(old: Mapping[str, Table], new: Mapping[str, Table], content: Reco
     return plan
 
 
-def _derivation(name: bytes, old: Table, new: Table, kept: Dict[str, str], content: Records) -> Derivation:
+def _derivation(name: bytes, old: Table, new: Table, kept: dict[str, str], content: Records) -> Derivation:
     """Describe how a row of `old` becomes one of `new`. `kept` has the former name of each column that stays.
 
     A column that stays is copied from its old position. An added column is guessed to have its most common value.
@@ -132,14 +133,14 @@ class Migration:
         for _, name, rows in _batches(content()):
             self.sizes[name] += sum(map(len, rows)) + 4 * len(rows)
         entries = self._sorted(self._entries(plan, {name: index for index, name in enumerate(names)}))
-        self._compared: Dict[bytes, _Comparison] = {}
+        self._compared: dict[bytes, _Comparison] = {}
         for index, group in groupby(map(_ENTRY.unpack, entries), lambda entry: entry[0]):
             name, comparison = names[index], self._compare(group)
             if comparison.is_sound and comparison.size < self.sizes[name]:
                 self._compared[name], self.sizes[name] = comparison, comparison.size
         self._plan = _only_for(plan, self._compared)
 
-    def records(self, schema: bytes, reads_back: Callable[[str, List[bytes]], bool]) -> Iterator[bytes]:
+    def records(self, schema: bytes, reads_back: Callable[[str, list[bytes]], bool]) -> Iterator[bytes]:
         """Yield the update. Check `sizes` first, because this keeps the rows that differ in memory."""
         yield pack_fields([b"migration", schema])
         corrections = self._corrections(reads_back)
@@ -162,7 +163,7 @@ class Migration:
             runs.append(self._spool.add(run)())
         return heapq.merge(*runs)
 
-    def _compare(self, entries: Iterable[Tuple[int, bytes, int, int, bytes]]) -> _Comparison:
+    def _compare(self, entries: Iterable[tuple[int, bytes, int, int, bytes]]) -> _Comparison:
         """Count how often each row of one table is new, inserted and deleted, given the table's sorted entries."""
         total, size, is_sound = 0, 0, True
 
@@ -182,7 +183,7 @@ class Migration:
         surplus = self._spool.add(differences())
         return _Comparison(total, surplus, size, is_sound)
 
-    def _corrections(self, reads_back: Callable[[str, List[bytes]], bool]) -> Dict[bytes, Dict[bytes, List[bytes]]]:
+    def _corrections(self, reads_back: Callable[[str, list[bytes]], bool]) -> dict[bytes, dict[bytes, list[bytes]]]:
         """Return the rows to delete and to insert, for each table that can be derived.
 
         Other replicas read the old rows from their databases, which must therefore print them as the journal has them.
@@ -190,7 +191,7 @@ class Migration:
         """
         differing = {name: comparison for name, comparison in self._compared.items() if comparison.size}
         surplus = {name: dict(map(_SURPLUS.unpack, comparison.surplus())) for name, comparison in differing.items()}
-        found: Dict[bytes, Dict[bytes, List[bytes]]] = {name: {b"delete": [], b"rows": []} for name in self._compared}
+        found: dict[bytes, dict[bytes, list[bytes]]] = {name: {b"delete": [], b"rows": []} for name in self._compared}
         changed = _only_for(self._plan, surplus)
         for _, name, rows in chain(_derived(self._journal, changed), _batches(self._content(), surplus)):
             for row in rows:
@@ -231,16 +232,16 @@ def migrate(snapshot: Iterable[bytes], update: Sequence[bytes]) -> Iterator[byte
     yield from (record for record in update if _subject(record)[0] == b"sequence")
     for name, remainder in rest.items():
         if remainder:
-            raise StoreError("table %s has other rows than on the replicas that changed the schema" % name.decode())
+            raise StoreError(f"table {name.decode()} has other rows than on the replicas that changed the schema")
 
 
 def _only_for(plan: Plan, tables: Container[bytes]) -> Plan:
     return {source: derivation for source, derivation in plan.items() if derivation.table in tables}
 
 
-def _plans(records: Iterable[bytes]) -> List[Plan]:
+def _plans(records: Iterable[bytes]) -> list[Plan]:
     """Return a plan for each replacement of the definitions. That of a `schema` record keeps nothing."""
-    plans: List[Plan] = []
+    plans: list[Plan] = []
     for record in records:
         kind, name = _subject(record)
         if kind in (b"schema", b"migration"):
@@ -263,7 +264,7 @@ def _derived(journal: Records, plan: Plan) -> Iterator[Batch]:
             yield from _converted(batch, later)
 
 
-def _converted(batch: Batch, plans: List[Plan]) -> Iterator[Batch]:
+def _converted(batch: Batch, plans: list[Plan]) -> Iterator[Batch]:
     kind, name, old = batch
     rows: Iterable[bytes] = old
     for plan in plans:
@@ -284,7 +285,7 @@ def _select(columns: Sequence[bytes], rows: Iterable[bytes]) -> Iterable[bytes]:
     )
 
 
-def _common_values(content: Records, name: bytes, positions: List[int]) -> Dict[int, bytes]:
+def _common_values(content: Records, name: bytes, positions: list[int]) -> dict[int, bytes]:
     """Return the value that most rows have in each of these columns, or any value if none dominates."""
     counts = {position: Counter({b"": 0}) for position in positions}
     for _, _, rows in _batches(content() if positions else (), [name]):
@@ -295,19 +296,19 @@ def _common_values(content: Records, name: bytes, positions: List[int]) -> Dict[
     return {position: count.most_common(1)[0][0] for position, count in counts.items()}
 
 
-def _batches(records: Iterable[bytes], tables: Optional[Container[bytes]] = None) -> Iterator[Batch]:
+def _batches(records: Iterable[bytes], tables: Container[bytes] | None = None) -> Iterator[Batch]:
     for record in records:
         kind, name = _subject(record)
         if kind in (b"rows", b"delete") and (tables is None or name in tables):
             yield kind, name, unpack_fields(record)[2:]
 
 
-def _subject(record: bytes) -> Tuple[bytes, bytes]:
+def _subject(record: bytes) -> tuple[bytes, bytes]:
     """Return the first two fields."""
     fields = read_fields([record])
     return next(fields), next(fields)
 
 
-def _values(row: bytes) -> List[bytes]:
+def _values(row: bytes) -> list[bytes]:
     """Split the text of a row. Quotes stay, and NULL is empty."""
     return _VALUE.findall(row[1:-1] + b",")

@@ -3,9 +3,10 @@
 `postgresql.store` describes the records.
 """
 
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from itertools import chain, groupby
-from typing import Callable, Container, Dict, Generic, Iterable, Iterator, List, Set, Tuple
+from typing import Generic
 
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection, SessionT
@@ -13,7 +14,7 @@ from exec_wrapper.stores.postgresql.indexes import require_indexable
 from exec_wrapper.stores.sql_records import batches, spooled
 from exec_wrapper.stores.store import StoreError, UndoneChange, UnsupportedChange
 
-Effect = Tuple[str, List[bytes], List[bytes]]
+Effect = tuple[str, list[bytes], list[bytes]]
 """A table, its rows that are gone, and those that are new."""
 _DELETE, _ROWS = pack_fields([b"delete"]), pack_fields([b"rows"])
 
@@ -23,12 +24,12 @@ class RowCapture(Generic[SessionT]):
 
     def __init__(self, connection: Connection[SessionT]) -> None:
         self._connection = connection
-        self.sequences: Dict[str, str] = {}
+        self.sequences: dict[str, str] = {}
         """The values in the replicated state, by the names of their sequences."""
-        self.unordered: Set[str] = set()
+        self.unordered: set[str] = set()
         """The tables whose physical order may differ between replicas."""
 
-    def apply(self, records: List[bytes]) -> None:
+    def apply(self, records: list[bytes]) -> None:
         """Write records of rows and sequences in one transaction, and add them to the history."""
         fields = [unpack_fields(record) for record in records]
         tables = [subject.decode() for kind, subject, *_ in fields if kind in (b"rows", b"delete")]
@@ -39,7 +40,7 @@ class RowCapture(Generic[SessionT]):
                 if kind != b"sequence":
                     self._connection.history.add(self._session.tables[subject.decode()].oid, kind == b"rows", rows)
 
-    def write(self, records: Iterable[List[bytes]]) -> None:
+    def write(self, records: Iterable[list[bytes]]) -> None:
         """Write unpacked records. The caller has suspended their tables."""
         for (kind, subject), group in groupby(records, lambda fields: fields[:2]):
             name, batches = subject.decode(), (fields[2:] for fields in group)
@@ -55,12 +56,12 @@ class RowCapture(Generic[SessionT]):
                 self._session.delete(name, list(chain.from_iterable(batches)))  # A table without a key is scanned once.
                 self.unordered.add(name)
             else:
-                raise StoreError("a PostgreSQL record has the unknown kind %r" % kind[:20])
+                raise StoreError(f"a PostgreSQL record has the unknown kind {kind[:20]!r}")
 
-    def change_records(self, effects: Iterable[Effect]) -> Tuple[List[bytes], List[bytes]]:
+    def change_records(self, effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
         """Return the records of the net effects on tables, and those that undo them."""
-        forward: List[bytes] = []
-        backward: List[bytes] = []
+        forward: list[bytes] = []
+        backward: list[bytes] = []
         for name, gone, new in effects:
             self.unordered.add(name)
             removed = [pack_fields([name.encode(), *batch]) for batch in batches(gone)]
@@ -70,7 +71,7 @@ class RowCapture(Generic[SessionT]):
         return forward, backward
 
     def accept(
-        self, effects: List[Effect], sequences: Dict[str, str], before_undo: Callable[[], None] = lambda: None
+        self, effects: list[Effect], sequences: dict[str, str], before_undo: Callable[[], None] = lambda: None
     ) -> None:
         """Check a change. If it is refused, undo it and return to `sequences`, which spares the caller a rebuild."""
         try:
@@ -97,19 +98,19 @@ class RowCapture(Generic[SessionT]):
                 self._connection.history.add(session.tables[name].oid, True, gone)
             self.unordered.add(name)
 
-    def require_readable(self, name: str, rows: List[bytes]) -> None:
+    def require_readable(self, name: str, rows: list[bytes]) -> None:
         """Refuse rows that change when they are read back from their text."""
         if not self._session.reads_back(name, rows):
             raise UnsupportedChange(
-                "table %s has a value that PostgreSQL cannot read back from its text form; store it as text" % name
+                f"table {name} has a value that PostgreSQL cannot read back from its text form; store it as text"
             )
 
-    def require_copyable(self, name: str, rows: List[bytes]) -> None:
+    def require_copyable(self, name: str, rows: list[bytes]) -> None:
         """Refuse new rows that another replica would not store and index exactly as this one has."""
         self.require_readable(name, rows)
         require_indexable(self._session, name, rows)
 
-    def check_rows(self, name: str, rows: Iterable[bytes], check: Callable[[str, List[bytes]], None]) -> None:
+    def check_rows(self, name: str, rows: Iterable[bytes], check: Callable[[str, list[bytes]], None]) -> None:
         """Pass rows to `check` in batches. They are spooled, because reading them occupies the session."""
         with spooled(rows) as kept:
             for batch in batches(kept):
@@ -132,6 +133,6 @@ def row_records(kind: bytes, name: str, rows: Iterable[bytes]) -> Iterator[bytes
     return (pack_fields([kind, name.encode(), *batch]) for batch in batches(rows))
 
 
-def sequence_records(values: Dict[str, str]) -> List[bytes]:
+def sequence_records(values: dict[str, str]) -> list[bytes]:
     """Return the records that set sequences to these values."""
     return [pack_fields([b"sequence", name.encode(), value.encode()]) for name, value in values.items()]

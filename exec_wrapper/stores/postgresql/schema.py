@@ -6,8 +6,8 @@ objects are hidden from `pg_dump` instead, and only its fixed first and last lin
 
 import re
 from collections import deque
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from typing import Deque, Generator, Iterator, List
 
 from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE, schema_header
 from exec_wrapper.stores.postgresql.session import DATABASE_COMMENT, Session
@@ -79,7 +79,7 @@ _DATABASE_SETTINGS = r"""
         'BEGIN EXECUTE (SELECT format(%L, datname, datdba::regrole) FROM pg_catalog.pg_database'
         ' WHERE datname = current_database()) || %L; END', target, rest
     )) FROM statements ORDER BY rank
-""".replace("{comment}", "'%s'" % DATABASE_COMMENT)
+""".replace("{comment}", f"'{DATABASE_COMMENT}'")
 _HASHED_ENUMS = """
     SELECT partrelid::regclass::text FROM pg_partitioned_table
     CROSS JOIN generate_series(0, partnatts - 1) position JOIN pg_opclass c ON c.oid = partclass[position]
@@ -100,7 +100,7 @@ _USES_OF_ROW_TYPE = """
 """
 
 
-def print_schema(session: Session, pg_dump: List[str]) -> bytes:
+def print_schema(session: Session, pg_dump: list[str]) -> bytes:
     """Return the definitions in canonical form. `pg_dump` is the program with the options that connect it."""
     header = schema_header(session.query(SELECT_LOCALE)[0][0])
     with _own_objects_hidden(session):
@@ -110,7 +110,7 @@ def print_schema(session: Session, pg_dump: List[str]) -> bytes:
     return definitions + _script(session, _OMITTED_DEFINITIONS) + (settings and b"RESET ROLE;\n" + settings) + _ENDING
 
 
-def print_dump(session: Session, pg_dump: List[str]) -> Generator[bytes, None, None]:
+def print_dump(session: Session, pg_dump: list[str]) -> Generator[bytes, None, None]:
     """Yield a plain SQL dump. Its last lines, by which a reader recognizes a complete dump, occur only once."""
     with _own_objects_hidden(session):
         yield from _lines([*pg_dump, "--section=pre-data"])
@@ -124,14 +124,13 @@ def require_restorable(session: Session) -> None:
     """Raise `UnsupportedChange` for definitions that would load without an error, but give rows another meaning."""
     for (name,) in session.query(_HASHED_ENUMS):
         raise UnsupportedChange(
-            "table %s is partitioned by the hash of an enum, which differs between replicas; partition it by list"
-            % name
+            f"table {name} is partitioned by the hash of an enum, which differs between replicas; partition it by list"
         )
     for name, table in session.tables.items():
         if table.columns != table.restored_columns and session.query(_USES_OF_ROW_TYPE, (table.oid,)):
             raise UnsupportedChange(
-                "table %s is used as a type, and pg_dump changes the order of its inherited columns; create it again"
-                % name
+                f"table {name} is used as a type, and pg_dump changes the order of its inherited columns; "
+                "create it again"
             )
 
 
@@ -149,7 +148,7 @@ def _own_objects_hidden(session: Session) -> Iterator[None]:
         reveal_own_objects(session)
 
 
-def _lines(command: List[str]) -> Iterator[bytes]:
+def _lines(command: list[str]) -> Iterator[bytes]:
     """Yield the output of `pg_dump` without the lines that vary between runs and versions, and without `_ENDING`."""
     output, heading = output_of([*command, *_OPTIONS]), b""
     for line in output:
@@ -157,7 +156,7 @@ def _lines(command: List[str]) -> Iterator[bytes]:
         if line.startswith(b"SET "):
             break
     yield _VARYING_LINE.sub(b"", heading)
-    last: Deque[bytes] = deque()
+    last: deque[bytes] = deque()
     for line in output:
         last.append(line)
         if len(last) > _LAST_LINES:

@@ -15,10 +15,11 @@ import logging
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Collection, Container, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
+from typing import Any
 
 import psycopg2
 
@@ -86,16 +87,16 @@ _SCHEMA_CHANGES = """
          FROM pg_database WHERE datname = current_database())
     )
 """
-_DROP_STATEMENTS = """
+_DROP_STATEMENTS = f"""
     SELECT format('DROP PUBLICATION %I;', pubname) FROM pg_publication
-    UNION ALL SELECT format('DROP SCHEMA IF EXISTS %I CASCADE;', nspname) FROM pg_namespace n WHERE {of_service}
+    UNION ALL SELECT format('DROP SCHEMA IF EXISTS %I CASCADE;', nspname) FROM pg_namespace n WHERE {OF_SERVICE}
     UNION ALL SELECT format('DROP EXTENSION IF EXISTS %I CASCADE;', extname) FROM pg_extension WHERE oid >= 16384
     UNION ALL SELECT format(
         'ALTER DATABASE %1$I CONNECTION LIMIT -1 IS_TEMPLATE false ALLOW_CONNECTIONS true;'
         ' COMMENT ON DATABASE %1$I IS %2$L; GRANT ALL ON DATABASE %1$I TO %3$s;'
-        ' GRANT CONNECT, TEMPORARY ON DATABASE %1$I TO PUBLIC;', datname, '{comment}', datdba::regrole
+        ' GRANT CONNECT, TEMPORARY ON DATABASE %1$I TO PUBLIC;', datname, '{DATABASE_COMMENT}', datdba::regrole
     ) FROM pg_database WHERE datname = current_database()
-""".format(of_service=OF_SERVICE, comment=DATABASE_COMMENT)
+"""
 _RESET_DATABASE = """
     DELETE FROM pg_db_role_setting WHERE setrole <> 'root'::regrole;
     DELETE FROM pg_default_acl;
@@ -174,14 +175,14 @@ class Session:
         self.catalog = Catalog({}, {})
         self.version = hashlib.sha256(self._script.encode()).hexdigest()[:16]
         """Of the objects that `install` creates."""
-        self._incomplete: Dict[int, str] = {}
+        self._incomplete: dict[int, str] = {}
         """The indexes that have become incomplete during the current suspension, with their tables."""
-        self._unused: List[str] = []
+        self._unused: list[str] = []
         """The sequences that the prepared statement `unused` reads. It exists only if there are any."""
         self.query(_SETTINGS)
 
     @property
-    def tables(self) -> Dict[str, Table]:
+    def tables(self) -> dict[str, Table]:
         """The tables that `read_catalog` has found."""
         return self.catalog.tables
 
@@ -198,7 +199,7 @@ class Session:
         """Return whether the server was still there at the last statement."""
         return not self._connection.closed
 
-    def query(self, statement: str, arguments: Optional[Sequence[Any]] = None) -> List[Tuple[Any, ...]]:
+    def query(self, statement: str, arguments: Sequence[Any] | None = None) -> list[tuple[Any, ...]]:
         """Execute statements and return the rows of the last."""
         with self._connection.cursor() as cursor:
             cursor.execute(statement, arguments)
@@ -268,8 +269,8 @@ class Session:
         unlogged = _sequence_values(name for name, sequence in self.catalog.sequences.items() if sequence.is_unlogged)
         self._unused = []
         self.query(
-            "DEALLOCATE ALL; PREPARE schema_changes AS %s; PREPARE poll AS %s"
-            % (_SCHEMA_CHANGES, _POLL % (_IN_TRANSACTION, oids, unlogged))
+            f"DEALLOCATE ALL; PREPARE schema_changes AS {_SCHEMA_CHANGES}; "
+            f"PREPARE poll AS {_POLL % (_IN_TRANSACTION, oids, unlogged)}"
         )
 
     def watch_tables(self) -> None:
@@ -280,12 +281,12 @@ class Session:
         self.query(triggers + "TRUNCATE spare_capture.changed_rows, spare_capture.schema_changes")
         self.note_symptoms()
 
-    def poll(self) -> Tuple[bool, str]:
+    def poll(self) -> tuple[bool, str]:
         """Return whether a transaction is open, and a text that changes with every write and every `nextval`."""
         is_open, position = self.query("EXECUTE poll")[0]
         return is_open, position
 
-    def schema_changes(self) -> Tuple[List[str], str]:
+    def schema_changes(self) -> tuple[list[str], str]:
         """Return the logged commands, and a text that changes with the schema changes that are not logged."""
         commands, fingerprint = self.query("EXECUTE schema_changes")[0]
         return sorted(commands), fingerprint
@@ -297,24 +298,24 @@ class Session:
             time.sleep(0.001)
         return bool(self.query("SELECT pg_terminate_backend(pid, 60000)" + _IN_TRANSACTION))
 
-    def service_sessions(self) -> Set[int]:
+    def service_sessions(self) -> set[int]:
         """Return the ids of the service's connections."""
         return {int(row[0]) for row in self.query("SELECT pid" + _OF_SERVICE)}
 
     def disconnect_service(self, kept: Collection[int] = ()) -> None:
         """Close the service's other connections, and wait until they are gone."""
-        others = "".join(" AND pid <> %d" % pid for pid in kept)
+        others = "".join(f" AND pid <> {pid}" for pid in kept)
         self.query("SELECT pg_terminate_backend(pid, 60000)" + _OF_SERVICE + others)
 
     # ── sequences ──
 
-    def sequences(self, names: Optional[Iterable[str]] = None) -> Dict[str, str]:
+    def sequences(self, names: Iterable[str] | None = None) -> dict[str, str]:
         """Return the arguments of `setval` that restore each sequence, or each of `names`."""
         names = list(self.catalog.sequences if names is None else names)
         values = self.query("SELECT " + _sequence_values(names))[0][0] if names else []
         return {name: values[index] for index, name in enumerate(names)}
 
-    def polled_sequences(self, position: str, known: Mapping[str, str]) -> Dict[str, str]:
+    def polled_sequences(self, position: str, known: Mapping[str, str]) -> dict[str, str]:
         """Like `sequences`, given the text of a `poll`. Planning a query of all sequences would take far longer.
 
         `known` has values that still hold if their sequences are unused.
@@ -342,11 +343,11 @@ class Session:
         sizes = {name: info.cache_size for name, info in self.catalog.sequences.items() if info.cache_size > 1}
         if not sizes:
             return
-        reads = ",".join("(SELECT log_cnt > 0 FROM %s)" % name for name in sizes)
-        were_used = self.query("SELECT ARRAY[%s]" % reads)[0][0]
+        reads = ",".join(f"(SELECT log_cnt > 0 FROM {name})" for name in sizes)
+        were_used = self.query(f"SELECT ARRAY[{reads}]")[0][0]
         for index, (name, size) in enumerate(sizes.items()):
             if name in moved or were_used[index]:
-                self.query("ALTER SEQUENCE %s CACHE %d" % (name, size))
+                self.query(f"ALTER SEQUENCE {name} CACHE {size}")
 
     # ── rows ──
 
@@ -359,15 +360,15 @@ class Session:
         """Yield rows `t` in any order. Unlike in `read_rows`, the columns have their present order."""
         table = self._table(name)
         with self._reading(name):
-            yield from self._stream("SELECT %s FROM ONLY %s t WHERE %s" % (table.image(table.columns), name, condition))
+            yield from self._stream(f"SELECT {table.image(table.columns)} FROM ONLY {name} t WHERE {condition}")
 
     def read_inexact_rows(self, name: str) -> Iterator[bytes]:
         """Yield the rows whose text is not the one that the server prints."""
         table = self._table(name)
         if columns := list(table.printers):
-            yield from self.select_rows(name, "%s <> %s" % (table.image(columns), _image("t", columns)))
+            yield from self.select_rows(name, "{} <> {}".format(table.image(columns), _image("t", columns)))
 
-    def reads_back(self, name: str, rows: List[bytes]) -> bool:
+    def reads_back(self, name: str, rows: list[bytes]) -> bool:
         """Return whether the server turns the text of each row into a value that has the same text."""
         table = self._table(name)
         if table.has_plain_types:
@@ -385,7 +386,7 @@ class Session:
             return False
         return read == list(map(_digest, rows))
 
-    def insert(self, name: str, rows: List[bytes]) -> None:
+    def insert(self, name: str, rows: list[bytes]) -> None:
         """Insert rows that are in text form, into a table that is `suspended`.
 
         A row for which an index's expression fails is kept, and that index is marked as incomplete.
@@ -400,7 +401,7 @@ class Session:
             for index in indexes:
                 with self._without_indexes(name, [other for other in indexes if other != index]):
                     rejected[index] = set(self._rejected_rows(name, rows))
-            groups: Dict[Tuple[int, ...], List[bytes]] = {}
+            groups: dict[tuple[int, ...], list[bytes]] = {}
             for row in rows:
                 groups.setdefault(tuple(index for index in indexes if row in rejected[index]), []).append(row)
             if self._keeps_order(name):
@@ -411,17 +412,17 @@ class Session:
                 for index in failing:
                     self._mark_incomplete(name, index)
 
-    def delete(self, name: str, rows: List[bytes], are_readable: bool = True) -> None:
+    def delete(self, name: str, rows: list[bytes], are_readable: bool = True) -> None:
         """Delete rows given in text form. In a table without a key, delete only as many duplicates as are listed."""
         by_key = are_readable and self._table(name).lookup
         missing_count = self._delete_by_key(name, rows) if by_key else self._delete_by_content(name, rows)
         if missing_count:
-            raise StoreError("table %s lacks %d rows that an update replaces" % (name, missing_count))
+            raise StoreError(f"table {name} lacks {missing_count} rows that an update replaces")
 
     def reorder(self, name: str) -> None:
         """Rewrite a small table in canonical order. This also makes planner statistics equal on all replicas."""
         table = self._table(name)
-        is_large = self.query("SELECT pg_table_size(%d)" % table.oid)[0][0] > REORDERED_TABLE_BYTES_MAX
+        is_large = self.query(f"SELECT pg_table_size({table.oid})")[0][0] > REORDERED_TABLE_BYTES_MAX
         if is_large or (table.is_referenced and not table.key_index):
             return
         with self.transaction():
@@ -429,15 +430,15 @@ class Session:
             self.query("LOCK ONLY " + name)
             with self.suspended([name] if table.computed_indexes or not table.key_index else []):
                 if table.key_index:
-                    if self._attempt_rebuild(name, "CLUSTER %s USING %s" % (name, table.key_index)):
-                        self.query("ALTER TABLE %s SET WITHOUT CLUSTER" % name)
+                    if self._attempt_rebuild(name, f"CLUSTER {name} USING {table.key_index}"):
+                        self.query(f"ALTER TABLE {name} SET WITHOUT CLUSTER")
                 else:
                     with spooled(self._fetch(name)) as rows:  # They may be compressed in the table.
                         self._guard(name)
                         for batch in batches(rows) if self._attempt("TRUNCATE ONLY " + name) else ():
                             self.insert(name, batch)
 
-    def rebuild_indexes(self, tables: Optional[Container[int]] = None) -> None:
+    def rebuild_indexes(self, tables: Container[int] | None = None) -> None:
         """Rebuild the indexes that call functions, which may read tables that were loaded after their own."""
         for name, table in self.tables.items():
             if table.calls_functions and (tables is None or table.oid in tables):
@@ -447,19 +448,19 @@ class Session:
 
     def reindex(self, name: str, index: int) -> bool:
         """Build an index of a table that is `suspended`. Return False if that fails for its rows."""
-        return self._attempt_rebuild(name, "REINDEX INDEX %s" % self.query("SELECT %d::regclass::text" % index)[0])
+        return self._attempt_rebuild(name, "REINDEX INDEX {}".format(self.query(f"SELECT {index}::regclass::text")[0]))
 
-    def given(self, name: str, rows: List[bytes], alias: str = "given") -> str:
+    def given(self, name: str, rows: list[bytes], alias: str = "given") -> str:
         """Return rows as an item of a FROM list, which is valid until the next call."""
         if max(map(len, rows), default=0) <= _PIECE_BYTES:
             # The literals have no type, so the server reads them with the row type's input function and uses no cast.
-            return "unnest(%s::%s[]) %s" % (self._literal([row.decode() for row in rows]), name, alias)
+            return f"unnest({self._literal([row.decode() for row in rows])}::{name}[]) {alias}"
         self.query("TRUNCATE spare_capture.pieces")
         for index, row in enumerate(rows):
             for start in range(0, len(row), _PIECE_BYTES):
                 piece = (index, start, row[start : start + _PIECE_BYTES])
                 self.query("INSERT INTO spare_capture.pieces VALUES (%s, %s, %s)", piece)
-        return "spare_capture.join_pieces(NULL::%s) %s" % (name, alias)
+        return f"spare_capture.join_pieces(NULL::{name}) {alias}"
 
     # ── schema ──
 
@@ -471,13 +472,13 @@ class Session:
     def create_schema(self, definitions: str, owner: str) -> None:
         """Within a transaction, run the definitions from `postgresql.schema` as `owner`."""
         # Definitions from release 0.2.0 can include the store's triggers, on a table with a semicolon in its name.
-        script = "GRANT USAGE ON SCHEMA spare_capture TO PUBLIC; SET ROLE %s; %s; %s;" % (
+        script = "GRANT USAGE ON SCHEMA spare_capture TO PUBLIC; SET ROLE {}; {}; {};".format(
             self._literal(owner),
             definitions,
             _SETTINGS + "; REVOKE USAGE ON SCHEMA spare_capture FROM PUBLIC",
         )
         if not self._attempt(script):
-            self.query("SELECT spare_capture.begin_stubs(); %s SELECT spare_capture.end_stubs()" % script)
+            self.query(f"SELECT spare_capture.begin_stubs(); {script} SELECT spare_capture.end_stubs()")
         self.read_catalog()
 
     # ── internals ──
@@ -497,7 +498,7 @@ class Session:
             yield
 
     def _has_rows(self, name: str) -> bool:
-        return bool(self.query("SELECT 1 FROM ONLY %s LIMIT 1" % name))
+        return bool(self.query(f"SELECT 1 FROM ONLY {name} LIMIT 1"))
 
     def _keeps_order(self, name: str) -> bool:
         """Return whether `insert` must keep the order of a table's rows. The session for SQL clients overrides this."""
@@ -505,7 +506,7 @@ class Session:
 
     def _guard(self, name: str) -> None:
         if self._table(name).calls_functions:
-            self.query("SELECT spare_capture.guard_table(%d)" % self._table(name).oid)
+            self.query(f"SELECT spare_capture.guard_table({self._table(name).oid})")
 
     def _mark_incomplete(self, name: str, index: int) -> None:
         if self.query(_MARK_INCOMPLETE.format(index)):
@@ -517,17 +518,17 @@ class Session:
         if table.calls_functions and table.computed_indexes:
             self._guard(name)
             again = "".join(table.suspensions)
-            statement = "SAVEPOINT calls; SELECT %s; %s%s; %s" % (_READ_ONLY, statement, _END_OF_CALLS, again)
+            statement = f"SAVEPOINT calls; SELECT {_READ_ONLY}; {statement}{_END_OF_CALLS}; {again}"
         return self._attempt(statement)
 
     def _attempt(self, statement: str) -> bool:
         """Within a transaction, execute statements. If the server rejects them, undo them and return False."""
         return self._rejection(statement) is None
 
-    def _rejection(self, statement: str) -> Optional[str]:
+    def _rejection(self, statement: str) -> str | None:
         """Like `_attempt`, but return the SQLSTATE with which the statements are rejected, if any."""
         try:
-            self.query("SAVEPOINT attempt; %s; RELEASE attempt" % statement)
+            self.query(f"SAVEPOINT attempt; {statement}; RELEASE attempt")
         except psycopg2.Error as error:
             if is_operating_error(error):
                 raise
@@ -537,7 +538,7 @@ class Session:
 
     def _insertion(self, name: str, source: str, values: str = "*") -> str:
         return self._confined(
-            name, "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT %s FROM %s WHERE true" % (name, values, source)
+            name, f"INSERT INTO {name} OVERRIDING SYSTEM VALUE SELECT {values} FROM {source} WHERE true"
         )
 
     def _confined(self, name: str, write: str) -> str:
@@ -549,9 +550,9 @@ class Session:
         if not self._table(name).calls_functions:
             return write
         confine = CONFINE % self._table(name).oid
-        return "SAVEPOINT calls; %s; %s AND (SELECT %s) = 'on'%s" % (confine, write, _READ_ONLY, _END_OF_CALLS)
+        return f"SAVEPOINT calls; {confine}; {write} AND (SELECT {_READ_ONLY}) = 'on'{_END_OF_CALLS}"
 
-    def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
+    def _attempt_insertion(self, name: str, rows: list[bytes], afterwards: str = "") -> bool:
         """See `_attempt`. A row that is too large for its table or an index is compressed as the service may have.
 
         The session chooses the method, and a value that is copied from another table stays compressed as it was there,
@@ -565,7 +566,7 @@ class Session:
         insertion = self._insertion(name, "pg_temp.pglz, pg_temp.lz4", values)
         return self._attempt(_COMPRESSED_INSERTION.format(given=given, insertion=insertion) + afterwards)
 
-    def _insert_all(self, name: str, rows: List[bytes]) -> None:
+    def _insert_all(self, name: str, rows: list[bytes]) -> None:
         """Insert rows in their order, or raise the error of the first that fails however it is compressed."""
         if self._attempt_insertion(name, rows):
             return
@@ -576,7 +577,7 @@ class Session:
         else:
             self.query(self._insertion(name, self.given(name, rows)))
 
-    def _rejected_rows(self, name: str, rows: List[bytes]) -> List[bytes]:
+    def _rejected_rows(self, name: str, rows: list[bytes]) -> list[bytes]:
         """Find the rows that cannot be inserted by bisection, and insert none."""
         if self._attempt_insertion(name, rows, "; ROLLBACK TO attempt"):
             return []
@@ -604,7 +605,7 @@ class Session:
 
     def _fetch_in_order(self, name: str, order: str) -> Iterator[bytes]:
         image = self._table(name).image(self._table(name).restored_columns)
-        return self._stream("SELECT %s FROM (SELECT * FROM ONLY %s t ORDER BY %s OFFSET 0) t" % (image, name, order))
+        return self._stream(f"SELECT {image} FROM (SELECT * FROM ONLY {name} t ORDER BY {order} OFFSET 0) t")
 
     def _stream(self, select: str) -> Iterator[bytes]:
         """Within a transaction, yield the only column of a query, and hold only a batch of it in memory."""
@@ -612,29 +613,29 @@ class Session:
         with self._connection.cursor() as cursor:
             psycopg2.extensions.register_type(psycopg2.extensions.BYTES, cursor)
             while cursor.rowcount:
-                cursor.execute("SELECT spare_capture.fetch_bytes('content', %d)" % _PIECE_BYTES)
+                cursor.execute(f"SELECT spare_capture.fetch_bytes('content', {_PIECE_BYTES})")
                 yield from (row[0] for row in cursor.fetchall())
         self.query("CLOSE content")
 
-    def _delete_by_key(self, name: str, rows: List[bytes]) -> int:
+    def _delete_by_key(self, name: str, rows: list[bytes]) -> int:
         """Look up each row in the index, whatever the planner believes about the size of the table."""
-        place = "SELECT t.ctid FROM ONLY %s t WHERE %s" % (name, self._table(name).lookup)
+        place = f"SELECT t.ctid FROM ONLY {name} t WHERE {self._table(name).lookup}"
         delete = "SET LOCAL enable_seqscan = off; DELETE FROM ONLY %s WHERE ctid = ANY (ARRAY(SELECT (%s) FROM %s))"
         statements = (delete % (name, place, self.given(name, batch)) + " RETURNING 1" for batch in batches(rows))
         return len(rows) - sum(len(self.query(statement)) for statement in statements)
 
-    def _delete_by_content(self, name: str, rows: List[bytes]) -> int:
+    def _delete_by_content(self, name: str, rows: list[bytes]) -> int:
         table = self._table(name)
         missing = self._delete_images(name, table.image(table.columns), rows)
         if missing and (table.generated_columns or table.printers):
             # Release 0.2.0 computed generated columns again, so its updates can name other values than were stored.
             # Those of releases up to 0.3.0 have the server's own text of each value.
             image = _image("t", [column for column in table.columns if column not in table.generated_columns])
-            images = self._stream("SELECT %s FROM %s" % (image, self.given(name, missing, "t")))
+            images = self._stream("SELECT {} FROM {}".format(image, self.given(name, missing, "t")))
             missing = self._delete_images(name, image, list(images))
         return len(missing)
 
-    def _delete_images(self, name: str, image: str, rows: List[bytes]) -> List[bytes]:
+    def _delete_images(self, name: str, image: str, rows: list[bytes]) -> list[bytes]:
         """Delete one row for each text in a single scan of the table; return the texts that are left over."""
         wanted, places = Counter(rows), []
         by_digest = {_digest(row): row for row in wanted}
@@ -653,7 +654,7 @@ class Session:
 
     def _table(self, name: str) -> Table:
         if name not in self.tables:
-            raise StoreError("an update or a state names the unknown table %s" % name)
+            raise StoreError(f"an update or a state names the unknown table {name}")
         return self.tables[name]
 
     def _literal(self, value: Any) -> str:
@@ -662,11 +663,13 @@ class Session:
 
 
 def _sequence_values(names: Iterable[str]) -> str:
-    return "ARRAY[%s]::text[]" % ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in names)
+    return "ARRAY[{}]::text[]".format(
+        ",".join(f"(SELECT last_value || ',' || is_called FROM {name})" for name in names)
+    )
 
 
 def _image(alias: str, columns: Sequence[str]) -> str:
-    return "ROW(%s)::text" % ",".join("%s.%s" % (alias, column) for column in columns)
+    return "ROW({})::text".format(",".join(f"{alias}.{column}" for column in columns))
 
 
 def _sort_ties(rows: Iterable[bytes]) -> Iterator[bytes]:

@@ -18,10 +18,11 @@ table is therefore rewritten in key order before the next request, unless it is 
 """
 
 import tempfile
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any, Callable, Collection, Dict, Generator, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any
 
 import psycopg2
 
@@ -70,12 +71,12 @@ class PostgreSqlStore(BaseStore[Session]):
         self._position = ""
         """The text of `Session.poll` at the last capture. While that stays the same, nothing was written."""
         self._fingerprint = ""
-        self._restored_schema: Optional[bytes] = None
+        self._restored_schema: bytes | None = None
         """The definitions that `take_state` has loaded last; the key of the cache `_printed_schema`."""
-        self._printed_schema: Dict[bytes, bytes] = {}
-        self._watched_tables: Dict[str, Table] = {}
-        self._journal: Optional[Records] = None
-        self._spool_directory: Optional[Path] = None
+        self._printed_schema: dict[bytes, bytes] = {}
+        self._watched_tables: dict[str, Table] = {}
+        self._journal: Records | None = None
+        self._spool_directory: Path | None = None
         self._update_bytes_max = FRAME_BYTES_MAX
 
     def use_journal(self, records: Records, directory: Path) -> None:
@@ -103,7 +104,7 @@ class PostgreSqlStore(BaseStore[Session]):
             while self._rows.unordered:
                 self._session.reorder(self._rows.unordered.pop())
 
-    def sessions(self) -> Set[int]:
+    def sessions(self) -> set[int]:
         """See `SessionStore`."""
         with self._connection.errors():
             return self._session.service_sessions()
@@ -127,8 +128,9 @@ class PostgreSqlStore(BaseStore[Session]):
             is_open, position = self._poll()
             if is_open and self._session.end_open_transactions():
                 raise UnsupportedChange(
-                    "the service left a transaction open in PostgreSQL database %s; it must commit or roll back"
-                    " before a request ends" % self.database
+                    f"the service left a transaction open in PostgreSQL database {self.database}; "
+                    "it must commit or roll back"
+                    " before a request ends"
                 )
             if position == self._position and not is_open:
                 return Change(b"", b"")
@@ -172,7 +174,7 @@ class PostgreSqlStore(BaseStore[Session]):
         fields = map(unpack_fields, records)
         first = next(fields, [])
         if len(first) != 2 or first[0] != b"schema":
-            raise StoreError("the state of PostgreSQL database %s does not start with its schema" % self.database)
+            raise StoreError(f"the state of PostgreSQL database {self.database} does not start with its schema")
         self._restored_schema = None
         with self._connection.errors():
             require_same_locale(locale_of_schema(first[1]), self._session.query(SELECT_LOCALE)[0][0])
@@ -213,7 +215,7 @@ class PostgreSqlStore(BaseStore[Session]):
             self._printed_schema = {self._restored_schema: print_schema(session, self._pg_dump)}
         return self._printed_schema[self._restored_schema]
 
-    def _schema_changes(self, session: Session) -> List[str]:
+    def _schema_changes(self, session: Session) -> list[str]:
         commands, fingerprint = session.schema_changes()
         return commands or ([] if fingerprint == self._fingerprint else ["a new relation or a setting of the database"])
 
@@ -222,7 +224,7 @@ class PostgreSqlStore(BaseStore[Session]):
         with tempfile.TemporaryFile(dir=self._spool_directory) as file:
             yield Spool(file)
 
-    def _poll(self) -> Tuple[bool, str]:
+    def _poll(self) -> tuple[bool, str]:
         try:
             return self._session.poll()
         except psycopg2.Error:  # The service has dropped a sequence that the poll reads.
@@ -268,7 +270,7 @@ class PostgreSqlStore(BaseStore[Session]):
         """Empty the log, and yield each table in it with the rows that are gone and those that are new."""
         log = self._history.take_log()
         truncated = {oid for oid, _, image, _ in log if image is None}
-        changes: Dict[int, Tuple[List[bytes], List[bytes]]] = {oid: ([], []) for oid in truncated}
+        changes: dict[int, tuple[list[bytes], list[bytes]]] = {oid: ([], []) for oid in truncated}
         for oid, is_new, image, precedes_truncation in log:
             if image is not None and (precedes_truncation or oid not in truncated):
                 changes.setdefault(oid, ([], []))[is_new].append(image.encode())
@@ -297,8 +299,7 @@ class PostgreSqlStore(BaseStore[Session]):
             if isinstance(error, (UnsupportedChange, JournalError)) or not self._session.is_connected():
                 raise
             raise UnsupportedChange(
-                "after the schema change (%s), the database cannot be restored from the output of pg_dump: %s"
-                % (what, error)
+                f"after the schema change ({what}), the database cannot be restored from the output of pg_dump: {error}"
             ) from error
 
     def _check_content(self) -> None:
@@ -310,7 +311,7 @@ class PostgreSqlStore(BaseStore[Session]):
         unchanged = (table for table in self._watched_tables.values() if table.oid not in written)
         self._rows.check_new_indexes({index for table in unchanged for index in table.computed_indexes})
 
-    def _read_migration(self, what: str, schema: bytes, content: Records, spool: Spool) -> List[bytes]:
+    def _read_migration(self, what: str, schema: bytes, content: Records, spool: Spool) -> list[bytes]:
         plan = guess_plan(self._watched_tables, self._session.tables, content) if self._journal else {}
         migration = Migration(plan, self._journal or (lambda: iter(())), content, spool)
         largest = "".join("; mostly rows of " + name.decode() for name, _ in (+migration.sizes).most_common(1))
@@ -329,7 +330,7 @@ class PostgreSqlStore(BaseStore[Session]):
         def print_after_loading(schema: bytes) -> bytes:
             self.take_state(chain([schema], content()))
             if differing := expected ^ self._relations():
-                raise StoreError("%s is missing or has other columns" % min(differing)[0])
+                raise StoreError(f"{min(differing)[0]} is missing or has other columns")
             return pack_fields([b"schema", self._schema(self._session)])
 
         printed = print_after_loading(schema)
@@ -340,7 +341,7 @@ class PostgreSqlStore(BaseStore[Session]):
             schema, printed = printed, reprinted
         raise StoreError("its definitions change each time they are loaded")
 
-    def _relations(self) -> Set[Tuple[str, Tuple[str, ...]]]:
+    def _relations(self) -> set[tuple[str, tuple[str, ...]]]:
         tables, sequences = self._session.catalog
         with_columns = {(name, tuple(table.restored_columns)) for name, table in tables.items()}
         return with_columns | {(name, ()) for name in sequences}

@@ -1,8 +1,9 @@
 """Reads the content of a database as canonical records. The server's own `DUMP` depends on how a value is stored."""
 
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Callable, Iterable, Iterator, List, Sequence, Tuple
+from typing import Any
 
 from exec_wrapper.stores.redis.protocol import Command, Connection
 from exec_wrapper.stores.redis.recorder import record
@@ -27,9 +28,9 @@ Call = Callable[..., Any]
 """Runs a command in one database, while the server's clock is at `EARLIEST_US`."""
 
 
-def key_batches(call: Call, spool: Spool) -> Iterator[Tuple[List[bytes], bool]]:
+def key_batches(call: Call, spool: Spool) -> Iterator[tuple[list[bytes], bool]]:
     """Yield the keys in order, in batches that can be read at once. A larger key is alone, and comes with True."""
-    batch: List[bytes] = []
+    batch: list[bytes] = []
     total = 0
     for key, usage in _sorted_elements(call, b"keys", b"", spool):
         size = int(usage) + _KEY_OVERHEAD_BYTES
@@ -58,7 +59,7 @@ def read_large_key(call: Call, database: int, key: bytes, spool: Spool) -> Itera
         yield record(database, (b"PEXPIREAT", key, b"%d" % expiry))
 
 
-def read_records(server: Connection, database: int, keys: Sequence[bytes]) -> List[bytes]:
+def read_records(server: Connection, database: int, keys: Sequence[bytes]) -> list[bytes]:
     """Return the records that create `keys`. The server's clock must be at `EARLIEST_US`."""
     questions = [(question, key) for key in keys for question in (b"TYPE", b"PEXPIRETIME")]
     answers = server.call_all([(b"SELECT", b"%d" % database), *questions])
@@ -66,10 +67,10 @@ def read_records(server: Connection, database: int, keys: Sequence[bytes]) -> Li
     readers = []
     for index, key in enumerate(keys):
         if kinds[index] not in _READERS:
-            raise StoreError("the key %r has the type %s, which a cell cannot hold" % (key[:60], kinds[index].decode()))
+            raise StoreError(f"the key {key[:60]!r} has the type {kinds[index].decode()}, which a cell cannot hold")
         name, *arguments = _READERS[kinds[index]]
         readers.append((name, key, *arguments))
-    commands: List[Command] = []
+    commands: list[Command] = []
     for index, value in enumerate(server.call_all(readers)):
         key = keys[index]
         commands += _stream(server.call, key, value) if kinds[index] == b"stream" else _value(kinds[index], key, value)
@@ -78,14 +79,14 @@ def read_records(server: Connection, database: int, keys: Sequence[bytes]) -> Li
     return [record(database, command) for command in commands]
 
 
-def _elements(call: Call, kind: bytes, key: bytes) -> Iterator[List[bytes]]:
+def _elements(call: Call, kind: bytes, key: bytes) -> Iterator[list[bytes]]:
     cursor = None
     while cursor != b"0":
         cursor, found = call(b"EVAL_RO", _PAGE, b"0", kind, key, cursor or b"0", b"%d" % RECORD_BYTES)
         yield from found
 
 
-def _sorted_elements(call: Call, kind: bytes, key: bytes, spool: Spool) -> Iterator[List[bytes]]:
+def _sorted_elements(call: Call, kind: bytes, key: bytes, spool: Spool) -> Iterator[list[bytes]]:
     """A scan may return an element twice."""
     elements = sorted_on_disk(_elements(call, kind, key), spool)
     return (next(same) for _, same in groupby(elements, lambda element: element[0]))
@@ -103,15 +104,15 @@ def _string(key: bytes, parts: Iterable[bytes]) -> Iterator[Command]:
     return ((b"APPEND" if index else b"SET", key, part) for index, part in enumerate(parts))
 
 
-def _collection(kind: bytes, key: bytes, elements: Iterable[List[bytes]]) -> Iterator[Command]:
+def _collection(kind: bytes, key: bytes, elements: Iterable[list[bytes]]) -> Iterator[Command]:
     if kind != b"zset":
         return _in_parts({b"list": b"RPUSH", b"set": b"SADD", b"hash": b"HSET"}[kind], key, elements)
     # Versions of the server print a score differently, and some encodings drop the sign of a zero.
     return _in_parts(b"ZADD", key, ([b"%r" % (float(score) + 0.0), member] for member, score in elements))
 
 
-def _in_parts(name: bytes, key: bytes, elements: Iterable[List[bytes]]) -> Iterator[Command]:
-    part: List[bytes] = []
+def _in_parts(name: bytes, key: bytes, elements: Iterable[list[bytes]]) -> Iterator[Command]:
+    part: list[bytes] = []
     size = 0
     for element in elements:
         if size > RECORD_BYTES:
@@ -126,7 +127,7 @@ def _stream(call: Call, key: bytes, entries: Iterable[Any]) -> Iterator[Command]
     reply = call(b"XINFO", b"STREAM", key)
     info = {reply[index]: reply[index + 1] for index in range(0, len(reply), 2)}
     if info[b"groups"]:
-        raise StoreError("the stream %r has a consumer group, which a cell cannot hold; use XGROUP DESTROY" % key[:60])
+        raise StoreError(f"the stream {key[:60]!r} has a consumer group, which a cell cannot hold; use XGROUP DESTROY")
     for identifier, fields in entries:
         yield (b"XADD", key, identifier, *fields)
     if not info[b"length"]:

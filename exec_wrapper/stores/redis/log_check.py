@@ -7,9 +7,8 @@ import os
 import re
 import zlib
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cache, partial
 from pathlib import Path
-from typing import Dict, Optional, Tuple
 
 from exec_wrapper.scrub.disk import CHUNK_BYTES, DiskReader, read_disk
 from exec_wrapper.scrub.steps import Check, Damage, confirm, until_replaced
@@ -28,7 +27,7 @@ class LogChecksums:
     def __init__(self, data_directory: Path) -> None:
         """Start without checksums."""
         self._directory = data_directory / LOG_DIRECTORY
-        self._files: Dict[str, Tuple[int, int]] = {}
+        self._files: dict[str, tuple[int, int]] = {}
         self._generation = 0
 
     def forget(self) -> None:
@@ -64,7 +63,7 @@ class LogChecksums:
                 if path.exists():  # Otherwise a rewrite in the background has replaced it.
                     raise
 
-    def _find_wrong_manifest(self) -> Optional[str]:
+    def _find_wrong_manifest(self) -> str | None:
         text = (read_disk(self._directory / _MANIFEST, 0, CHUNK_BYTES) or b"").decode("latin-1")
         kinds = {name: kind for name, _, kind in _ENTRY.findall(text) if kind != "h"}
         is_whole = not _ENTRY.sub("", text) and set(kinds.values()) == {"b", "i"}
@@ -103,7 +102,7 @@ def _remainder(value: int) -> int:
     return value
 
 
-@lru_cache(maxsize=None)
+@cache
 def _power(exponent: int) -> int:
     """Return the remainder of a single bit. `exponent` is a power of two."""
     return _remainder(1 << exponent)

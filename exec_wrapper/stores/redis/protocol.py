@@ -4,7 +4,8 @@ Source: https://redis.io/docs/latest/develop/reference/protocol-spec/
 """
 
 import socket
-from typing import Any, Iterable, List, Optional, Sequence, Tuple
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 from exec_wrapper.stores.store import StoreError
 
@@ -41,7 +42,7 @@ def encode(value: Any, protocol: int = 2) -> bytes:
     return head + b"".join([encode(item, protocol) for item in value])
 
 
-def parse_command(data: bytearray, start: int) -> Optional[Tuple[List[bytes], int]]:
+def parse_command(data: bytearray, start: int) -> tuple[list[bytes], int] | None:
     """Return the command at `start` and its end, or None if it is incomplete. An empty line gives an empty command.
 
     Raises:
@@ -61,7 +62,7 @@ def parse_command(data: bytearray, start: int) -> Optional[Tuple[List[bytes], in
             return None
         end = position + _length(line, b"$")
         if end - start > COMMAND_BYTES_MAX:
-            raise CommandFailed("ERR Protocol error: a command has more than %d MiB" % (COMMAND_BYTES_MAX >> 20))
+            raise CommandFailed("ERR Protocol error: a command has more than %s MiB" % (COMMAND_BYTES_MAX >> 20))
         if end + 2 > len(data):
             return None
         command.append(bytes(data[position:end]))
@@ -69,7 +70,7 @@ def parse_command(data: bytearray, start: int) -> Optional[Tuple[List[bytes], in
     return command, position
 
 
-def _line(data: bytearray, start: int) -> Tuple[Optional[bytes], int]:
+def _line(data: bytearray, start: int) -> tuple[bytes | None, int]:
     end = data.find(b"\n", start, start + _LINE_BYTES_MAX)
     if end >= 0:
         return bytes(data[start:end]).rstrip(b"\r"), end + 1
@@ -80,14 +81,14 @@ def _line(data: bytearray, start: int) -> Tuple[Optional[bytes], int]:
 
 def _length(line: bytes, kind: bytes) -> int:
     if not (line.startswith(kind) and line[1:].isdigit() and len(line) < 12):
-        raise CommandFailed("ERR Protocol error: expected %s and a length" % kind.decode())
+        raise CommandFailed(f"ERR Protocol error: expected {kind.decode()} and a length")
     return int(line[1:])
 
 
 class Connection:
     """A connection to a Unix socket. Every method raises `ConnectionLost`."""
 
-    def __init__(self, path: str, timeout_s: Optional[float] = None) -> None:
+    def __init__(self, path: str, timeout_s: float | None = None) -> None:
         """Connect. `timeout_s` limits each wait."""
         self.socket = socket.socket(socket.AF_UNIX)
         self._stream = self.socket.makefile("rb")
@@ -96,7 +97,7 @@ class Connection:
             self.socket.connect(path)
         except OSError as error:
             self.close()
-            raise ConnectionLost("cannot connect to Redis at %s: %s" % (path, error)) from error
+            raise ConnectionLost(f"cannot connect to Redis at {path}: {error}") from error
 
     def close(self) -> None:
         """Close the connection."""
@@ -107,7 +108,7 @@ class Connection:
         """Return the reply to a command, or raise it if it is an error."""
         return self.call_all([command])[0]
 
-    def call_all(self, commands: Sequence[Command]) -> List[Any]:
+    def call_all(self, commands: Sequence[Command]) -> list[Any]:
         """Like `call`, for a pipeline. All commands have run when the first error is raised."""
         self.send(commands)
         replies = [self.read() for _ in commands]
@@ -121,7 +122,7 @@ class Connection:
         try:
             self.socket.sendall(b"".join(map(encode, commands)))
         except OSError as error:
-            raise ConnectionLost("cannot send to Redis: %s" % error) from error
+            raise ConnectionLost(f"cannot send to Redis: {error}") from error
 
     def read(self) -> Any:
         """Return a reply as bytes, a number, a list, None or a `CommandFailed`."""
@@ -145,7 +146,7 @@ class Connection:
             missing += (count or 0) - 1
         return b"".join(pieces)
 
-    def _read_element(self) -> Tuple[bytes, Optional[bytes], Optional[int]]:
+    def _read_element(self) -> tuple[bytes, bytes | None, int | None]:
         """Return the first line, the content of a string with its line break, and the length of an aggregate."""
         try:
             line = self._stream.readline()
@@ -161,4 +162,4 @@ class Connection:
                 raise EOFError("it has closed the connection")
             return line, body, None
         except (OSError, EOFError) as error:
-            raise ConnectionLost("Redis does not answer: %s" % error) from error
+            raise ConnectionLost(f"Redis does not answer: {error}") from error

@@ -5,9 +5,10 @@ import mmap
 import os
 import re
 import time
+from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
-from typing import Any, BinaryIO, Dict, FrozenSet, Iterator, List, NamedTuple, Optional, Set, Tuple
+from typing import Any, BinaryIO, NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields
 from exec_wrapper.stores.redis.protocol import Command, CommandFailed, Connection, parse_command
@@ -45,11 +46,11 @@ class CommandInfo(NamedTuple):
     """The beginning of an entry in the server's reply to `COMMAND`."""
 
     arity: int
-    flags: FrozenSet[bytes]
+    flags: frozenset[bytes]
     first_key: int
     last_key: int
     key_step: int
-    categories: FrozenSet[bytes]
+    categories: frozenset[bytes]
 
 
 def record(database: int, command: Command) -> bytes:
@@ -71,29 +72,29 @@ class Recorder:
             time.sleep(0.02)
         self.version = info.partition(b"redis_version:")[2].split()[0]
         self._server.call(b"DEBUG", b"SET-ACTIVE-EXPIRE", b"0")
-        self.commands: Dict[bytes, CommandInfo] = {
+        self.commands: dict[bytes, CommandInfo] = {
             name.upper(): CommandInfo(arity, frozenset(flags), first, last, step, frozenset(categories))
             for name, arity, flags, first, last, step, categories, *_ in self._server.call(b"COMMAND")
         }
         self._log_directory = data_directory / LOG_DIRECTORY
         self._log = self._open_log()
         self._log_database = 0
-        self._update: List[bytes] = []
-        self._undo: Optional[List[bytes]] = []
+        self._update: list[bytes] = []
+        self._undo: list[bytes] | None = []
         """The undo data of each write, oldest first."""
         self._undo_bytes = 0
-        self._copied: Set[Tuple[int, bytes]] = set()
+        self._copied: set[tuple[int, bytes]] = set()
         """The databases and keys that the undo data restores as a whole, so that later writes need not save them."""
         self._has_written = False
         self.skip_log()
 
     # ── commands ──
 
-    def read(self, command: Command, database: int, time_us: int, protocol: Optional[int]) -> Any:
+    def read(self, command: Command, database: int, time_us: int, protocol: int | None) -> Any:
         """Run a command that changes nothing. Return its reply encoded in `protocol`, or parsed if that is None."""
         return self._run(command, database, time_us, protocol, is_paused=True)
 
-    def write(self, command: Command, keys: Command, database: int, time_us: int, protocol: Optional[int]) -> Any:
+    def write(self, command: Command, keys: Command, database: int, time_us: int, protocol: int | None) -> Any:
         """Like `read`, for a command that may change something. If it changes only `keys`, it can be undone."""
         self._has_written = True
         covered = self._save(command, keys, database, time_us)
@@ -132,9 +133,9 @@ class Recorder:
         """Run a command of the relay's own, which changes no key, and return its parsed reply."""
         return self._run(command, database, EARLIEST_US, None, self._is_paused)
 
-    def _run(self, command: Command, database: int, time_us: int, protocol: Optional[int], is_paused: bool) -> Any:
+    def _run(self, command: Command, database: int, time_us: int, protocol: int | None, is_paused: bool) -> Any:
         """Run a command, after bringing the connection to the given database, protocol and pause; see `_PAUSE`."""
-        before: List[Command] = []
+        before: list[Command] = []
         if is_paused != self._is_paused:
             before.append(_PAUSE if is_paused else (b"CLIENT", b"UNPAUSE"))
         if database != self._database:
@@ -148,7 +149,7 @@ class Recorder:
         self._server.send([*before, (b"MULTI",), command, (b"EXEC",)] if is_blocking else [*before, command])
         for _ in range(len(before) + 2 * is_blocking):
             if (reply := self._server.read_encoded()).startswith(b"-"):
-                raise StoreError("Redis has refused a command of the relay: %r" % reply)
+                raise StoreError(f"Redis has refused a command of the relay: {reply!r}")
         if protocol is None:
             return self._server.read()[0] if is_blocking else self._server.read()
         return self._server.read_encoded()[len(b"*1\r\n") if is_blocking else 0 :]
@@ -164,13 +165,13 @@ class Recorder:
         self._update, self._undo, self._undo_bytes, self._copied, self._has_written = [], [], 0, set(), False
         return change
 
-    def _save(self, command: Command, keys: Command, database: int, time_us: int) -> Set[Tuple[int, bytes]]:
+    def _save(self, command: Command, keys: Command, database: int, time_us: int) -> set[tuple[int, bytes]]:
         """Before a write, add to the undo data how to restore its keys; see undo.lua.
 
         A key is either copied, and joins `_copied`, or gets the inverse of this one write. Return the keys of the
         second kind. A key that is too large to copy is in neither set.
         """
-        covered: Set[Tuple[int, bytes]] = set()
+        covered: set[tuple[int, bytes]] = set()
         keys = [key for key in dict.fromkeys(keys) if (database, key) not in self._copied]
         if self._undo is None or not keys:
             return covered
@@ -178,7 +179,7 @@ class Recorder:
         limits = [b"%d" % (time_us // 1000), b"%d" % COPY_BYTES_MAX]
         saved = self.ask([b"EVAL_RO", _UNDO, b"%d" % len(keys), *keys, *limits, *write], database)
         if isinstance(saved, CommandFailed):
-            raise StoreError("Redis cannot save a key: %s" % saved)
+            raise StoreError(f"Redis cannot save a key: {saved}")
         for index, key in enumerate(keys):
             if saved[index]:
                 is_whole, commands = saved[index]
@@ -189,7 +190,7 @@ class Recorder:
             self._undo = None
         return covered
 
-    def _record_log(self, covered: Set[Tuple[int, bytes]], is_late: bool = False) -> None:
+    def _record_log(self, covered: set[tuple[int, bytes]], is_late: bool = False) -> None:
         """Add the new part of the log to the update. A change to a key that was not saved voids the undo data."""
         # The removals of expired keys are sorted, because SORT finds them in the order of a set.
         for is_removal, group in groupby(self._read_log(), lambda entry: entry[1][0] == b"DEL"):
@@ -203,14 +204,14 @@ class Recorder:
 
     # ── the append-only file ──
 
-    def _read_log(self) -> Iterator[Tuple[int, List[bytes]]]:
+    def _read_log(self) -> Iterator[tuple[int, list[bytes]]]:
         """Yield the database and the command of each new entry. The server writes it to the file before it replies."""
         data, position = bytearray(self._log.read()), 0
         while position < len(data):
             try:
                 parsed = parse_command(data, position)
             except CommandFailed as error:  # As an error reply, it would hide that the change is lost.
-                raise StoreError("a script has made a change that is too large: %s" % error) from error
+                raise StoreError(f"a script has made a change that is too large: {error}") from error
             if parsed is None:
                 raise StoreError("the log of Redis ends inside a command")
             command, position = parsed
@@ -236,7 +237,7 @@ class Recorder:
     def _require_complete_log(self) -> None:
         """On a full disk, the server acknowledges a write that is missing from its log, and then refuses PING."""
         if isinstance(reply := self.ask([b"PING"], self._database), CommandFailed):
-            raise StoreError("Redis cannot write its log: %s" % reply)
+            raise StoreError(f"Redis cannot write its log: {reply}")
 
     def flush(self) -> None:
         """Sync the log. Once it has outgrown the data, have the server replace it in the background."""
@@ -251,13 +252,13 @@ class Recorder:
     def _open_log(self) -> BinaryIO:
         return self._files("incr")[-1].open("rb", buffering=0)
 
-    def _files(self, kind: str) -> List[Path]:
+    def _files(self, kind: str) -> list[Path]:
         """Return the files `appendonly.aof.NUMBER.KIND.*`, oldest first."""
-        found = self._log_directory.glob("appendonly.aof.*.%s.*" % kind)
+        found = self._log_directory.glob(f"appendonly.aof.*.{kind}.*")
         return sorted(found, key=lambda path: int(path.name.split(".")[2]))
 
 
-def _without_limit(command: List[bytes]) -> List[bytes]:
+def _without_limit(command: list[bytes]) -> list[bytes]:
     """Remove `LIMIT` from a logged XADD or XTRIM. The log makes trimming exact, and clients may not combine the two."""
     index = 2
     while index + 1 < len(command):

@@ -11,7 +11,7 @@ import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Dict, List, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.shim import LANES_MAX, NO_DATABASE, READ_WRITE, LanePage
 from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, encode, parse_command
@@ -49,11 +49,11 @@ class _OwnRequest(NamedTuple):
 class _Peer:
     """An accepted connection. `page` describes its current request. The store's connection has no page or session."""
 
-    def __init__(self, connection: socket.socket, page: Optional[LanePage], session: Optional[Session]) -> None:
+    def __init__(self, connection: socket.socket, page: LanePage | None, session: Session | None) -> None:
         self.socket, self.page, self.session = connection, page, session
         self.daemon = page.daemon if page else 0
         """The number of the daemon in whose run it was opened."""
-        self.blocked_until_us: Optional[int] = None
+        self.blocked_until_us: int | None = None
         """If set, the first command in `received` waits for data. 0 means that it has no timeout."""
         self.blocked: Command = []
         """That command, as `Session.fixed` has returned it."""
@@ -77,8 +77,8 @@ class Relay:
         self._recorder = Recorder(socket_directory, data_directory)
         self._run_directory = run_directory
         self._scripts: ScriptCaches = {}
-        self._pages: Dict[int, LanePage] = {}
-        self._peers: List[_Peer] = []
+        self._pages: dict[int, LanePage] = {}
+        self._peers: list[_Peer] = []
         self._selector = selectors.DefaultSelector()
         for listener in (
             socket.create_server((host, PORT), backlog=CONNECTIONS_MAX),
@@ -172,7 +172,7 @@ class Relay:
             if peer.session and (peer.session.has_quit or len(peer.unsent) > UNREAD_BYTES_MAX):
                 return False
 
-    def _reply(self, peer: _Peer, command: Command) -> Optional[bytes]:
+    def _reply(self, peer: _Peer, command: Command) -> bytes | None:
         """Return the reply, or None if the command blocks. Only a daemon's may: any other would hold up its request."""
         page, session = peer.page, peer.session
         if page is None or session is None:
@@ -189,7 +189,7 @@ class Relay:
         peer.blocked_until_us = until_us if is_blocked else None
         return None if is_blocked else reply
 
-    def _wake(self) -> List[int]:
+    def _wake(self) -> list[int]:
         """See `RedisStore.wake`."""
         count, due = 0, []
         for peer in [peer for peer in self._peers if peer.may_pop()]:
@@ -272,7 +272,7 @@ def main(host: str, *directories: str) -> None:
     try:
         Relay(host, *map(Path, directories)).serve()
     except (StoreError, OSError) as error:
-        sys.stderr.write("E: the relay of Redis stops: %s\n" % error)
+        sys.stderr.write(f"E: the relay of Redis stops: {error}\n")
         sys.stderr.flush()
         os._exit(1)  # The adapter must see the exit as soon as a connection closes.
 

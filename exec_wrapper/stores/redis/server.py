@@ -1,7 +1,6 @@
 """How the server and the relay are started. The server starts empty every time."""
 
 import struct
-from typing import List, Tuple
 
 from exec_wrapper.protocol.description import Description, Directory, Process, StoreSpec
 from exec_wrapper.stores.sql_servers import reset_command
@@ -50,13 +49,13 @@ def redis_server(
     run_directory: str = Description.run_directory,
     code_directory: str = "/opt/spare",
     host: str = HOST,
-) -> Tuple[List[Process], StoreSpec]:
+) -> tuple[list[Process], StoreSpec]:
     """Return the server, the relay and the store. `code_directory` contains the package `exec_wrapper`."""
-    data, clock = directory + "/data", "%s/%s" % (socket_directory, CLOCK_FILE)
-    settings = {**_SETTINGS, "dir": data, "unixsocket": "%s/%s" % (socket_directory, SERVER_SOCKET)}
+    data, clock = directory + "/data", f"{socket_directory}/{CLOCK_FILE}"
+    settings = {**_SETTINGS, "dir": data, "unixsocket": f"{socket_directory}/{SERVER_SOCKET}"}
     # The clock is set from the start, so that no key of a rescued data directory expires.
-    earliest = "".join("\\%o" % byte for byte in struct.pack("=q", EARLIEST_US))
-    set_clock = ["/bin/sh", "-ec", 'printf "%s" >"$0"; exec "$@"' % earliest, clock]
+    earliest = "".join(f"\\{byte:o}" for byte in struct.pack("=q", EARLIEST_US))
+    set_clock = ["/bin/sh", "-ec", f'printf "{earliest}" >"$0"; exec "$@"', clock]
     server = Process(
         name=NAME,
         command=[program, *(word for name, value in settings.items() for word in ("--" + name, value))],
@@ -73,7 +72,7 @@ def redis_server(
         command=["python3", "-BEs", "-m", __package__ + ".relay", host, socket_directory, data, run_directory],
         user=user,
         working_directory=code_directory,
-        ready_address="unix:%s/%s" % (socket_directory, CONTROL_SOCKET),
+        ready_address=f"unix:{socket_directory}/{CONTROL_SOCKET}",
         stop_signal="SIGKILL",
         preload=False,
         is_database=True,

@@ -7,8 +7,9 @@ selected database are therefore kept here.
 import hashlib
 import math
 import re
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Callable, Dict, List, Optional, Protocol
+from typing import Any, Protocol
 
 from exec_wrapper.adapters.shim import READ_WRITE
 from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, Connection, encode
@@ -34,8 +35,11 @@ _REFUSED_NAMES = frozenset(_REFUSED.split())
 _PASSED = (b"PING", b"ECHO", b"TIME", b"PUBLISH")
 _SETS = (b"SMEMBERS", b"SINTER", b"SUNION", b"SDIFF", b"SPOP")
 _ORDERED = frozenset(
-    [*_SETS, *b"KEYS HKEYS HVALS HGETALL SCAN SSCAN HSCAN ZSCAN SORT SORT_RO".split()]
-    + b"RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER".split()
+    [
+        *_SETS,
+        *b"KEYS HKEYS HVALS HGETALL SCAN SSCAN HSCAN ZSCAN SORT SORT_RO".split(),
+        *b"RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER".split(),
+    ]
 )
 """The commands that order.lua replaces."""
 _PRELUDE = (
@@ -52,7 +56,7 @@ _INFO = (
 )
 
 
-ScriptCaches = Dict[int, Dict[bytes, bytes]]
+ScriptCaches = dict[int, dict[bytes, bytes]]
 """By `Lane.daemon`, the text of each script by its SHA-1.
 
 Replicas have cached different scripts, and a miss costs further commands. A daemon's run is cut by their count, so each
@@ -89,11 +93,11 @@ class Session:
         """All sessions share `scripts`."""
         self._recorder, self._caches, self._lane, self._database = recorder, scripts, lane, database
         self._protocol = 2
-        self._name: Optional[bytes] = None
-        self._queue: Optional[List[Command]] = None
+        self._name: bytes | None = None
+        self._queue: list[Command] | None = None
         self._is_queue_invalid = False
-        self._watcher: Optional[Connection] = None
-        self._channels: Dict[bytes, Dict[bytes, None]] = {b"": {}, b"p": {}}
+        self._watcher: Connection | None = None
+        self._channels: dict[bytes, dict[bytes, None]] = {b"": {}, b"p": {}}
         self.has_quit = False
 
     @property
@@ -106,7 +110,7 @@ class Session:
         """Whether `WATCH` is in force."""
         return self._watcher is not None
 
-    def timeout_us(self, command: Command) -> Optional[int]:
+    def timeout_us(self, command: Command) -> int | None:
         """Return how long a command waits for data, with 0 for ever. Return None if it does not wait."""
         words = [word.upper() for word in command[:6]]
         info = self._recorder.commands.get(words[0])
@@ -164,11 +168,11 @@ class Session:
             return self._delete_expired
         info, text = self._recorder.commands.get(name), name[:64].decode(errors="replace")
         if info is None:
-            raise CommandFailed("ERR unknown command '%s'" % text)
+            raise CommandFailed(f"ERR unknown command '{text}'")
         # A negative arity is a minimum.
         if length != info.arity if info.arity > 0 else length < -info.arity:
-            raise CommandFailed("ERR wrong number of arguments for '%s' command" % text.lower())
-        handler: Optional[Callable[..., bytes]] = getattr(self, "_on_" + text.lower(), None)
+            raise CommandFailed(f"ERR wrong number of arguments for '{text.lower()}' command")
+        handler: Callable[..., bytes] | None = getattr(self, "_on_" + text.lower(), None)
         if handler is None and (name in _REFUSED_NAMES or not (info.categories & _DATA_CATEGORIES or name in _PASSED)):
             raise CommandFailed("ERR " + _REFUSAL % text)
         return handler or (self._run_in_order if name in _ORDERED else self._run_plain)
@@ -196,7 +200,7 @@ class Session:
                 value = [[value[index], convert(value[index + 1])] for index in range(0, len(value), 2)]
         return encode(value, self._protocol)
 
-    def _run(self, command: Command, sent: Command, protocol: Optional[int]) -> Any:
+    def _run(self, command: Command, sent: Command, protocol: int | None) -> Any:
         """Run `sent` in place of `command`."""
         if not self._is_write(command[0]):
             return self._recorder.read(sent, self._database, self._lane.time_us, protocol)
@@ -230,7 +234,7 @@ class Session:
         return reply
 
     @property
-    def _scripts(self) -> Dict[bytes, bytes]:
+    def _scripts(self) -> dict[bytes, bytes]:
         return self._caches.setdefault(self._lane.daemon, {})
 
     def _on_evalsha(self, name: bytes, digest: bytes, *arguments: bytes) -> bytes:
@@ -271,7 +275,7 @@ class Session:
 
     def _on_exec(self, name: bytes) -> bytes:
         if self._queue is None:
-            raise CommandFailed("ERR %s without MULTI" % name.decode())
+            raise CommandFailed(f"ERR {name.decode()} without MULTI")
         queue, self._queue = self._queue, None
         self._recorder.set_time(self._lane.time_us)
         has_changed = self._watcher is not None and self._watcher.call_all([[b"MULTI"], [b"EXEC"]])[1] is None

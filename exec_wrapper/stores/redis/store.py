@@ -3,9 +3,10 @@
 import shutil
 import tempfile
 import time
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Collection, Dict, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any
 
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
@@ -36,7 +37,7 @@ class RedisStore:
         self._socket_directory = socket_directory
         self._dump_file = data_directory / DUMP_FILE
         self._checksums = LogChecksums(data_directory)
-        self._connections: Dict[str, Connection] = {}
+        self._connections: dict[str, Connection] = {}
 
     def call(self, timestamp_us: int, *command: bytes, database: int = 0) -> Any:
         """Run a command as the service would at that time. A write is part of the next `capture`.
@@ -79,7 +80,7 @@ class RedisStore:
         self._checksums.extend()
 
     def snapshot_records(self) -> Iterator[bytes]:
-        questions: List[Command] = [ask for n in range(DATABASES) for ask in ((b"SELECT", b"%d" % n), (b"DBSIZE",))]
+        questions: list[Command] = [ask for n in range(DATABASES) for ask in ((b"SELECT", b"%d" % n), (b"DBSIZE",))]
         for database, key_count in enumerate(self._run(questions)[1::2]):
             if key_count:
                 yield from self._database_records(database)
@@ -93,10 +94,10 @@ class RedisStore:
         """See `CheckedStore`."""
         return self._checksums.check()
 
-    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+    def describe_update(self, update: bytes) -> list[tuple[str, bytes]]:
         return list(describe_redis(unpack_fields(update)))
 
-    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[tuple[str, bytes]]:
         return describe_redis(records)
 
     def dump(self, path: Path) -> None:
@@ -116,7 +117,7 @@ class RedisStore:
         except (CommandFailed, ConnectionLost) as error:
             raise StoreError(
                 "Redis cannot load the dump: it is not a complete RDB file, is from a later version than the image's"
-                " server, or uses a module or more than %d databases" % DATABASES
+                f" server, or uses a module or more than {DATABASES} databases"
             ) from error
         finally:
             self._dump_file.unlink()
@@ -133,7 +134,7 @@ class RedisStore:
     def prevent_writes(self) -> None:
         """See `DatabaseStore`. The relay refuses a write if the page of its lane says so."""
 
-    def sessions(self) -> Set[int]:
+    def sessions(self) -> set[int]:
         """See `SessionStore`."""
         return set(self._control(b"SESSIONS"))
 
@@ -145,7 +146,7 @@ class RedisStore:
         """Empty the script cache of the daemon with this number."""
         self._control(b"FORGET", b"%d" % daemon)
 
-    def wake(self) -> Tuple[int, int]:
+    def wake(self) -> tuple[int, int]:
         """Answer those blocking commands of the running daemon that can end now.
 
         Returns:
@@ -175,7 +176,7 @@ class RedisStore:
                     yield from records
 
     def _apply(self, records: Iterable[bytes]) -> None:
-        batch: List[Command] = []
+        batch: list[Command] = []
         selected, size = None, 0
         for record in records:
             database, *command = unpack_fields(record)
@@ -189,7 +190,7 @@ class RedisStore:
         if batch:
             self._run(batch)
 
-    def _run(self, commands: List[Command]) -> List[Any]:
+    def _run(self, commands: list[Command]) -> list[Any]:
         with self._server() as server:
             return server.call_all(commands)
 
@@ -204,7 +205,7 @@ class RedisStore:
             if CONTROL_SOCKET in self._connections:
                 self._control(b"RELEASE")
 
-    def _control(self, *command: bytes, timeout_s: Optional[float] = None) -> Any:
+    def _control(self, *command: bytes, timeout_s: float | None = None) -> Any:
         with self._connection(CONTROL_SOCKET) as relay:
             relay.socket.settimeout(timeout_s)
             return relay.call(*command)

@@ -42,7 +42,7 @@ class Wanted(NamedTuple):
     rules: Rules
 
     @classmethod
-    def of(cls, membership: Membership) -> "Wanted":
+    def of(cls, membership: Membership) -> Wanted:
         """Return the goal that changes nothing."""
         return cls(membership.f, membership.weights, [client.name for client in membership.clients], membership.rules)
 

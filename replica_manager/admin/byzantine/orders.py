@@ -35,7 +35,7 @@ ASK_LIMIT_S = 30.0
 ResultT = TypeVar("ResultT")
 
 
-def ask_servers(
+def ask_servers[ResultT](
     config: Config, ask: Call[ResultT] | Callable[[int, ControlClient], ResultT], servers: Iterable[int] | None = None
 ) -> dict[int, ResultT]:
     """Return the results of `ask_all`, with the limits for servers that may lie.
@@ -51,7 +51,7 @@ def ask_servers(
     return results
 
 
-def call_server(config: Config, server: int, call: Call[ResultT]) -> ResultT:
+def call_server[ResultT](config: Config, server: int, call: Call[ResultT]) -> ResultT:
     """Call one server. Raises `ControlError`."""
     return ask_servers(config, call, [server])[server]
 
@@ -66,7 +66,7 @@ def polls(limit_s: float, failure: Callable[[], str], hint: str = "see `spare st
         time.sleep(POLL_S)
 
 
-def decoded(data: bytes, kind: type[ResultT], server: int, forms: Any = None) -> ResultT:
+def decoded[ResultT](data: bytes, kind: type[ResultT], server: int, forms: Any = None) -> ResultT:
     """Decode what a server has sent, as `kind` or one of the subclasses in `forms`. Raises `InvalidAnswer`."""
     try:
         return cast(ResultT, msgspec.msgpack.decode(data, type=forms or kind))

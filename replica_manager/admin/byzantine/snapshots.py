@@ -95,7 +95,7 @@ class Snapshot:
             )
 
     @classmethod
-    def compared(cls, config: Config, limit_s: float, halted_slot: int | None = None) -> "Snapshot":
+    def compared(cls, config: Config, limit_s: float, halted_slot: int | None = None) -> Snapshot:
         """Return a snapshot without parts. During a roll-out, it is in the older format, so that digests can be equal.
 
         That format needs `f + 1` servers: one that a service does not support would stop its domain.
@@ -203,7 +203,7 @@ class Snapshot:
         raise RequestRefused("export_failed", "no server has supplied the agreed state", "see `spare events`")
 
     def _fetch(
-        self, server: int, client: ControlClient, progress: "_Progress", end_s: float
+        self, server: int, client: ControlClient, progress: _Progress, end_s: float
     ) -> Generator[Mapping[str, Any], None, bool]:
         """Yield at least one part, and more until `end_s`. Return whether the state is complete."""
         manifest = decoded(self._read(client, None, MANIFEST_BYTES_MAX), Manifest, server)

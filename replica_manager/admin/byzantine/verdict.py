@@ -87,7 +87,7 @@ class Verdict:
         return self.members is not None and can_order(self.members, servers, self.plain)
 
 
-def checked(answer: object, kind: type[AnswerT], server: int) -> AnswerT:
+def checked[AnswerT](answer: object, kind: type[AnswerT], server: int) -> AnswerT:
     """Return a server's answer as a value of this type.
 
     Raises:
@@ -127,7 +127,7 @@ def _is_short(value: object) -> bool:
         return False
 
 
-def confirmed(values: Iterable[ValueT], needed: int) -> ValueT | None:
+def confirmed[ValueT: Hashable](values: Iterable[ValueT], needed: int) -> ValueT | None:
     """Return the most frequent value if it occurs `needed` times, and otherwise None."""
     return next((value for value, count in Counter(values).most_common(1) if count >= needed), None)
 

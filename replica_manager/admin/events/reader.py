@@ -72,13 +72,13 @@ def valid_events(answer: object) -> list[Event]:
         try:
             shape = msgspec.convert(event, _Shape)
             severity_of(shape.kind, shape.data or {})
-        except (ValueError, TypeError, OverflowError, msgspec.ValidationError):
+        except ValueError, TypeError, OverflowError, msgspec.ValidationError:
             continue
         events.append({**event, "text": shape.text[:TEXT_LENGTH_MAX]})
     return events
 
 
-def newest_of(config: Config, rows: Sequence[RowT], limit: int, source: Callable[[RowT], str]) -> list[RowT]:
+def newest_of[RowT](config: Config, rows: Sequence[RowT], limit: int, source: Callable[[RowT], str]) -> list[RowT]:
     """Return the last `limit` rows. Where servers may lie, sources get equal shares, so that none can hide another."""
     if not fault_model(config.cell).liars_max:
         return list(rows[-limit:])
@@ -253,7 +253,7 @@ def _parse(content: bytes | None, query: EventQuery) -> Sequence[Event]:
     for line in (content or b"").splitlines():
         try:
             events.append(msgspec.json.decode(line))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             continue  # A partial line: the read started in the middle of it, or a crash truncated it.
     wanted = [event for event in valid_events(events) if query.kinds is None or event["kind"] in query.kinds]
     return wanted[-query.limit :]

@@ -80,13 +80,13 @@ class Entry:
         return "" if self.is_of_cell else self.members[0]
 
 
-def condense(events: Iterable[Event], timeline: "Timeline | ConfirmedTimeline | None" = None) -> list[Entry]:
+def condense(events: Iterable[Event], timeline: Timeline | ConfirmedTimeline | None = None) -> list[Entry]:
     """Return the entries for `events`, which are in the order of time. `timeline` may know earlier events."""
     entries = list(filter(None, map((timeline or Timeline()).add, events)))
     return [entry for entry in entries if entry.members]
 
 
-def timeline_of(config: Config) -> "Timeline | ConfirmedTimeline":
+def timeline_of(config: Config) -> Timeline | ConfirmedTimeline:
     """Return an empty timeline that suits the cell's mode."""
     needed = fault_model(config.cell).confirmations
     return ConfirmedTimeline(needed) if needed > 1 else Timeline()

@@ -135,7 +135,7 @@ class Collector:
             return self._unsaved
         try:
             return msgspec.json.decode(self._positions_file.read_bytes(), type=dict[str, _Progress])
-        except (FileNotFoundError, ValueError, msgspec.DecodeError):  # it is not synced, so a power cut may damage it
+        except FileNotFoundError, ValueError, msgspec.DecodeError:  # it is not synced, so a power cut may damage it
             return {}
 
     def _save(self, progress: dict[str, _Progress]) -> None:
@@ -179,7 +179,7 @@ def _event_entries(template: LogEntry, lines: Sequence[bytes]) -> Iterator[LogEn
     for line in lines:
         try:
             event = msgspec.json.decode(line, type=Event)
-        except (ValueError, msgspec.DecodeError):  # the member was killed while it wrote this line
+        except ValueError, msgspec.DecodeError:  # the member was killed while it wrote this line
             continue
         domain, text = str(event.data.get("domain")), event_text(event.kind, event.data, event.text)
         yield replace(

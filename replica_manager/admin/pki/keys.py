@@ -262,7 +262,7 @@ def _is_good(
     try:
         certificate.verify_directly_issued_by(authority)
         has_names = set(names_of(certificate)) == set(names)
-    except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
+    except ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound:
         return False
     return has_names and certificate.public_key() == load_key(files.key).public_key() and not is_due(certificate, now)
 

@@ -106,6 +106,6 @@ def _file(directory: Path, name: str) -> Path:
 def _is_accepted(certificate: x509.Certificate, authority: x509.Certificate, directory: Path) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return key_id_of(certificate) not in revoked_keys(directory)

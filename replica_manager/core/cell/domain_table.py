@@ -244,7 +244,7 @@ class DomainTable:
         return [records, sorted(self.next_generation.items())]
 
     @classmethod
-    def of_rows(cls, rows: list[object]) -> "DomainTable":
+    def of_rows(cls, rows: list[object]) -> DomainTable:
         """Decode the result of `rows`."""
         records, generations = rows
         assert isinstance(records, list)

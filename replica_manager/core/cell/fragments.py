@@ -89,7 +89,7 @@ class PartialEntries:
         return sorted(self._partials.items())
 
     @classmethod
-    def of_rows(cls, rows: Sequence[Sequence[int]], contents: Sequence[bytes]) -> "PartialEntries":
+    def of_rows(cls, rows: Sequence[Sequence[int]], contents: Sequence[bytes]) -> PartialEntries:
         """Decode the results of `rows` and `contents`."""
         entries = cls()
         for (server, run_id, number, size, _), content in zip(rows, contents, strict=True):

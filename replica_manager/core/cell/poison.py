@@ -179,7 +179,7 @@ class Poison:
         return rows
 
     @classmethod
-    def of_rows(cls, rows: list[object]) -> "Poison":
+    def of_rows(cls, rows: list[object]) -> Poison:
         """Decode the result of `rows`."""
         deaths, held, skipped, skipping, *first_deaths = rows
         assert isinstance(deaths, list)

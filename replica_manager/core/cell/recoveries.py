@@ -230,7 +230,7 @@ class Recoveries:
         ]
 
     @classmethod
-    def of_rows(cls, rows: list[object]) -> "Recoveries":
+    def of_rows(cls, rows: list[object]) -> Recoveries:
         """Decode the result of `rows`."""
         current, begun_count, debt, since_resilient, owes_comparison = rows
         assert isinstance(begun_count, int)

@@ -83,7 +83,7 @@ class Restarting:
         return [self.token, sorted(self._waiting), sorted(self._cursors.items()), sorted(self._run_ids.items())]
 
     @classmethod
-    def of_row(cls, row: list[object]) -> "Restarting":
+    def of_row(cls, row: list[object]) -> Restarting:
         """Decode the result of `row`."""
         token, waiting, cursors, run_ids = row
         assert isinstance(token, int)
@@ -138,7 +138,7 @@ class Revival:
         return [ended, self.wanted_at, sorted(self.paused.items()), self.attempt, self.doubtful_through, self.skipped]
 
     @classmethod
-    def of_row(cls, row: list[Any]) -> "Revival":
+    def of_row(cls, row: list[Any]) -> Revival:
         """Decode the result of `row`."""
         ended, wanted_at, paused, attempt, doubtful_through, skipped = row
         ends = {DomainId(domain): End(*end) for domain, *end in ended}

@@ -136,7 +136,7 @@ class RollOut:
         return [self.number, self.token, self.began_at, maps, self.proved, self.proving, self.halted, self.ended_at]
 
     @classmethod
-    def of_row(cls, row: Sequence[object]) -> "RollOut":
+    def of_row(cls, row: Sequence[object]) -> RollOut:
         """Decode the result of `row`."""
         number, token, began_at, maps, proved, proving, halted, ended_at = row
         assert isinstance(number, int)
@@ -223,7 +223,7 @@ class RollOuts:
         return [sorted(self.settled.items()), self.state_format, current, self.begun_count, ended]
 
     @classmethod
-    def of_rows(cls, rows: Sequence[object]) -> "RollOuts":
+    def of_rows(cls, rows: Sequence[object]) -> RollOuts:
         """Decode the result of `rows`."""
         settled, state_format, current, begun_count, ended = rows
         assert isinstance(settled, list)

@@ -87,7 +87,7 @@ class Rounds:
         return [current, self.opened_count, sorted(self._opened_at.items()), sorted(self._accepted_at.items())]
 
     @classmethod
-    def of_rows(cls, rows: list[object]) -> "Rounds":
+    def of_rows(cls, rows: list[object]) -> Rounds:
         """Decode the result of `rows`."""
         current, opened_count, opened_at, accepted_at = rows
         rounds = cls()

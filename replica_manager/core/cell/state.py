@@ -220,7 +220,7 @@ class CellState:
         if not self.revival.ended:  # else the log is retained for crashed domains, which the reports do not cover
             self.durable_all = max(self.durable_all, min(member.durable for member in live))
 
-    def load(self, other: "CellState") -> None:
+    def load(self, other: CellState) -> None:
         """Replace this state in place with `other`, so that every component that refers to it sees the new state."""
         self.mode = other.mode
         self.settlement = other.settlement
@@ -313,7 +313,7 @@ class CellState:
         return msgspec.msgpack.encode([self._control_rows(), self.chain, self.clients.encode(), *contents])
 
     @classmethod
-    def decode(cls, data: bytes) -> "CellState":
+    def decode(cls, data: bytes) -> CellState:
         """Decode the result of `encode`, including that of an older release.
 
         Raises:

@@ -49,7 +49,7 @@ class StatePoint:
         """Whether the snapshot's parts are needed, and not only their digests."""
         return self.kind not in (CHECKPOINT, SCRUB)
 
-    def without(self, domain: DomainId) -> "StatePoint | None":
+    def without(self, domain: DomainId) -> StatePoint | None:
         """Return this position without one of its fresh domains; None if that was the last one."""
         left = tuple(other for other in self.domains if other != domain)
         if not left:
@@ -62,7 +62,7 @@ class StatePoint:
         return [*row, self.state_format]
 
     @classmethod
-    def of_row(cls, row: Sequence[object]) -> "StatePoint":
+    def of_row(cls, row: Sequence[object]) -> StatePoint:
         """Decode the result of `row`."""
         point, kind, donors, token, domains, host, attempt, state_format = row
         assert isinstance(point, int)

@@ -29,7 +29,7 @@ class Kept(NamedTuple):
     """Results of local domains, including those that arrived when the record no longer needed them."""
 
     @classmethod
-    def of(cls, record: RequestRecord) -> "Kept":
+    def of(cls, record: RequestRecord) -> Kept:
         """Refer to what `record` holds now."""
         request = bytes(record.payload[:REQUEST_BYTES_MAX]) if len(record.payload) == record.payload_bytes else None
         return cls(record, request, record.values, {})

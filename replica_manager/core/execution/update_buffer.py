@@ -118,7 +118,7 @@ class UpdateBuffer:
         self.drop_below(prefix + 1)
         self.dropped_through = self._memory_after = prefix
 
-    def copy_from(self, source: "UpdateBuffer") -> None:
+    def copy_from(self, source: UpdateBuffer) -> None:
         """Extend the prefix to that of `source`. If an update has already left its memory, start again after it."""
         if source._memory_after > self.prefix:
             self.restart_at(source._memory_after)

@@ -55,7 +55,7 @@ class _Read:
     sink: ReplySink
     submission: Submission
     random: bytes
-    batch: "_Batch"
+    batch: _Batch
     reply: bytes = b""
     vote: bytes = b""
     """The first digest that arrived."""

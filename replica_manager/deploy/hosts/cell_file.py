@@ -36,7 +36,7 @@ class Host(NamedTuple):
     user: str = ""
 
     @classmethod
-    def parse(cls, text: str) -> "Host":
+    def parse(cls, text: str) -> Host:
         """Parse `[USER@]HOST`.
 
         Raises:
@@ -54,7 +54,7 @@ class Host(NamedTuple):
             raise DeployError(str(error), hint) from error
 
     @classmethod
-    def of(cls, section: ServerSection | WitnessSection) -> "Host":
+    def of(cls, section: ServerSection | WitnessSection) -> Host:
         """Return the destination of a member's host. Raises as `parse`."""
         return cls.parse(section.ssh or section.host)
 

@@ -76,7 +76,7 @@ def _key_files(config: Config, *, may_sign: bool) -> Iterator[Path]:
         yield from party_directory(keys, FOLLOWER).iterdir() if may_sign else ()
 
 
-def followers_of(config: Config, request: Request, options: Options, report: Report) -> list["Follower"]:
+def followers_of(config: Config, request: Request, options: Options, report: Report) -> list[Follower]:
     """Return the followers that copy from or to a cell, or that have yet to be removed.
 
     Raises:

@@ -236,7 +236,7 @@ class _Reader(threading.Thread):
 def _record_of(line: bytes) -> Mapping[str, Any] | None:
     try:
         record = msgspec.json.decode(line, type=dict[str, Any])
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return None
     return record if isinstance(cursor := record.get("__CURSOR"), str) and _CURSOR.fullmatch(cursor) else None
 

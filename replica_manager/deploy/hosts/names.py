@@ -54,7 +54,7 @@ class HostNames:
     slot: int = 0
 
     @classmethod
-    def of(cls, config: Config) -> "HostNames":
+    def of(cls, config: Config) -> HostNames:
         """Return the names of the cell in `config`."""
         return cls(config.cell.name, config.cell.slot)
 

@@ -126,7 +126,7 @@ def run_recovery_task(
 
 def _play(
     playbook: str, hosts: _Hosts, values: Mapping[str, Any], request: Request, options: Options, report: Report
-) -> "_Progress":
+) -> _Progress:
     """Run a playbook with the variables `values`, report its progress, and raise `DeployError` if it fails."""
     program = shutil.which("ansible-playbook", path=os.pathsep.join([*os.get_exec_path(), sys.prefix + "/bin"]))
     if program is None:
@@ -236,7 +236,7 @@ class _Progress:
         """Whether a task has reported progress."""
         return bool(self._shown)
 
-    def follow(self, process: "subprocess.Popen[bytes]", events: IO[bytes]) -> None:
+    def follow(self, process: subprocess.Popen[bytes], events: IO[bytes]) -> None:
         """Report until Ansible exits."""
         pending = b""
         try:
@@ -287,7 +287,7 @@ class _Progress:
         return (HostUnreachable if is_unreachable else HostsFailed)(message, "\n".join(hints), sorted(hosts - {""}))
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[bytes]) -> None:
     """End Ansible. On SIGINT, unlike SIGTERM, every release of it also ends its workers."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)

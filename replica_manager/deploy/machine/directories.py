@@ -166,7 +166,7 @@ def _is_of_members(path: Path) -> bool:
     return is_member and all(entry.is_socket() or entry.name == HYPERVISOR_DIRECTORY for entry in path.iterdir())
 
 
-def _read(path: Path, kind: type[ContentT]) -> ContentT | None:
+def _read[ContentT](path: Path, kind: type[ContentT]) -> ContentT | None:
     """Return the decoded file, or `None` if it is missing, invalid or unreadable.
 
     Errors are ignored because it must be possible to stop a cell whose disk has failed. Code that deletes or starts

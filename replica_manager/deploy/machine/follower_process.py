@@ -63,7 +63,7 @@ def note_missing_follower(config: Config, report: Reporter) -> None:
 def _stop(paths: CellPaths) -> bool:
     try:
         identity = msgspec.json.decode(_record(paths).read_bytes(), type=ProcessIdentity)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return False
     if identity.pid == os.getpid() or not is_alive(identity):
         return False

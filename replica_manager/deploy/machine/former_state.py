@@ -125,7 +125,7 @@ def _require_whole(config: Config, time: str, found: Iterable[Path]) -> None:
     file = Path(config.cell.state_dir, _CONTENTS + suffix)
     try:
         missing = sorted(Counter(msgspec.json.decode(file.read_bytes(), type=list[str])) - _parts(found, suffix))
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         missing = [_CONTENTS]
     if missing:
         raise ProcessError(

@@ -53,7 +53,7 @@ def _reserve(port: int) -> bool:
     reservations = _reservations()  # an error here would recur for every port
     try:
         fcntl.lockf(reservations, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

@@ -80,7 +80,7 @@ def _standby_option(config: Config) -> Sequence[str]:
 
         file, name = config.path.parent / pair.standby_file, config.byzantine.clients[0]
         read_pair(Access(config, name), Access(load(file), remote_client(name)))
-    except (ConfigError, SigningFileError, StandbyError):
+    except ConfigError, SigningFileError, StandbyError:
         return ()
     return ("--standby", str(file))
 
@@ -91,7 +91,7 @@ def gateway_url(config: Config) -> str:
     return f"{scheme}://{proxy_address(config)[0].text}/" if CellPaths.of(config).gateway_settings.exists() else ""
 
 
-def is_gateway_current(config: Config, gateway: "GatewaySettings | None") -> bool:
+def is_gateway_current(config: Config, gateway: GatewaySettings | None) -> bool:
     """Return whether the running gateway has these settings and the newest certificate. With None, none may run.
 
     Unlike a plain proxy, the gateway gives up root, and may then be unable to read a renewed certificate.
@@ -118,7 +118,7 @@ def restart_proxy(config: Config, report: Reporter) -> None:
     start_proxy(config, network_of(config), read_gateway_settings(file) if file.exists() else None, report)
 
 
-def start_proxy(config: Config, network: CellNetwork, gateway: "GatewaySettings | None", report: Reporter) -> None:
+def start_proxy(config: Config, network: CellNetwork, gateway: GatewaySettings | None, report: Reporter) -> None:
     """Start the proxy if the cell needs one, as a gateway if there are settings for that. A running one is replaced.
 
     Raises:

@@ -243,7 +243,7 @@ def stored_config(runtime_dir: Path) -> Config | None:
     """Return the configuration that the cell in `runtime_dir` was started with, or `None` if there is none."""
     try:
         return read_applied(runtime_dir / "cell.json")
-    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError, NotADirectoryError, msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

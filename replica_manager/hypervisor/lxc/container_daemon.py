@@ -203,7 +203,7 @@ class ContainerDaemon:
                 os.kill(pid, signal.SIGKILL)
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def _launch(self, output: IO[Any]) -> "subprocess.Popen[bytes]":
+    def _launch(self, output: IO[Any]) -> subprocess.Popen[bytes]:
         table = mount_table()
         dropped = [*unused_hierarchies(read_hierarchies(table)), *foreign_mounts(table, self._used)]
         script = daemon_script(self.root, dropped, self.partition.pids_group)

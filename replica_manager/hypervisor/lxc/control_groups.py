@@ -232,7 +232,7 @@ class Partition:
         for freezer in self._freezers(container):
             freezer.set(False)
 
-    def _freezers(self, container: str | None) -> Iterator["Freezer"]:
+    def _freezers(self, container: str | None) -> Iterator[Freezer]:
         return filter(None, map(freezer_of, self._groups(container)))
 
     def clear(self, container: str | None = None) -> None:

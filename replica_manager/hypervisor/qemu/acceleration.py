@@ -192,7 +192,7 @@ def write_choice(cache_file: Path, boot: str, choice: AccelerationChoice) -> Non
 def _read(cache_file: Path, boot: str) -> dict[str, Any]:
     try:
         document = json.loads(cache_file.read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
     return document if isinstance(document, dict) and document.get("boot") == boot else {}
 

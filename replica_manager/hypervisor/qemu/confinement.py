@@ -48,7 +48,7 @@ class Privileges:
     group_ids: tuple[range, ...]
 
     @classmethod
-    def own(cls) -> "Privileges":
+    def own(cls) -> Privileges:
         """Return the privileges of this process."""
         capabilities = int(_status(os.getpid())["CapEff"], 16)
         return cls(os.geteuid(), capabilities, _mapped_ids("uid_map"), _mapped_ids("gid_map"))
@@ -83,7 +83,7 @@ def choose_account(qemu_user: str, privileges: Privileges) -> tuple[Account | No
         return None, obstacle
     try:
         entry = pwd.getpwnam(qemu_user)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise DomainRefused(f"QEMU cannot run as `{qemu_user}`: this machine has no such user.") from None
     if entry.pw_uid == privileges.uid:
         return None, f'the configuration sets qemu_user = "{qemu_user}"'
@@ -128,7 +128,7 @@ def user_of(pid: int) -> int | None:
     """Return the effective user id of a process, or None if it has exited."""
     try:
         return int(_status(pid)["Uid"].split()[1])
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
 
 

@@ -127,7 +127,7 @@ class SavedMachines:
             size_bytes = files.memory.stat().st_size + files.disk.stat().st_size
             start.record("machine_saved", domain=start.spec.domain_id, image=start.spec.image, size_bytes=size_bytes)
             return self._restore(start, files)
-        except (HypervisorError, OSError):
+        except HypervisorError, OSError:
             files.discard()
             raise
 

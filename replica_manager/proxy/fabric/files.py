@@ -4,7 +4,7 @@ import os
 import stat
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -21,7 +21,6 @@ from images.fabric_orderer.messages import Refused, encode, open_envelope, parse
 from replica_manager.protocol.control_errors import ProcessError
 
 NONCE_BYTES = 24
-_Loaded = TypeVar("_Loaded")
 
 
 class Genesis(NamedTuple):
@@ -66,7 +65,7 @@ class Signer:
         self.certificate, self._key = certificate, key
 
     @classmethod
-    def read(cls, directory: Path) -> "Signer":
+    def read(cls, directory: Path) -> Signer:
         """Read a local MSP, as `cryptogen` and Fabric CA write it. Raises `ProcessError`."""
         hint = "name the directory `msp` of one orderer, with its P-256 certificate and its unencrypted key"
         certificates, skipped = _load_all(directory / "signcerts", load_pem_x509_certificate, hint)
@@ -123,7 +122,7 @@ def read_file(path: Path) -> bytes:
         raise ProcessError(f"{path} cannot be read: {error.strerror}", "check its name and its permissions") from error
 
 
-def _load_all(directory: Path, load: Callable[[bytes], _Loaded], hint: str) -> tuple[dict[str, _Loaded], str]:
+def _load_all[Loaded](directory: Path, load: Callable[[bytes], Loaded], hint: str) -> tuple[dict[str, Loaded], str]:
     """Return a directory's usable files by name, and the end of a message that says why the others are not.
 
     Fabric CA leaves files of other kinds there, and Kubernetes leaves directories.
@@ -141,6 +140,6 @@ def _load_all(directory: Path, load: Callable[[bytes], _Loaded], hint: str) -> t
             skipped += f"; {path.name} cannot be read: {error.strerror}"
         except TypeError:
             skipped += f"; {path.name} is encrypted"
-        except (ValueError, InvalidVersion, UnsupportedAlgorithm):
+        except ValueError, InvalidVersion, UnsupportedAlgorithm:
             skipped += f"; {path.name} is damaged, or is not a PEM file of that kind"
     return found, skipped

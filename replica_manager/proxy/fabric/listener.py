@@ -62,7 +62,7 @@ class FabricListener:
             self._server.add_secure_port(f"unix:{directory}/grpc", credentials)
             self._socket_file = os.open(f"{directory}/grpc", os.O_PATH)
 
-    def _handler(self, call: Callable[[AsyncIterator[bytes]], AsyncGenerator[bytes, None]]) -> Any:
+    def _handler(self, call: Callable[[AsyncIterator[bytes]], AsyncGenerator[bytes]]) -> Any:
         async def handle(messages: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
             async with aclosing(call(self._counted(messages, self._by_peer.get(context.peer())))) as responses:
                 async for response in responses:
@@ -70,13 +70,13 @@ class FabricListener:
 
         return grpc.stream_stream_rpc_method_handler(handle)
 
-    async def _counted(self, messages: AsyncIterator[bytes], client: "_Client | None") -> AsyncIterator[bytes]:
+    async def _counted(self, messages: AsyncIterator[bytes], client: _Client | None) -> AsyncIterator[bytes]:
         async for message in messages:
             if client is not None:  # TLS, HTTP/2 and gRPC have each put headers around it.
                 self.count(client, -(len(message) + len(message) // 64 + 64))
             yield message
 
-    def count(self, client: "_Client", size: int) -> None:
+    def count(self, client: _Client, size: int) -> None:
         """Note that gRPC holds more or less of a connection. Beyond the limit, end the one that holds most."""
         size = max(size, -client.unread_bytes)
         client.unread_bytes += size
@@ -87,7 +87,7 @@ class FabricListener:
             self.forget(largest)
             largest.transport.abort()
 
-    def forget(self, client: "_Client") -> None:
+    def forget(self, client: _Client) -> None:
         """Stop counting a connection."""
         self.connections.discard(client)
         self._by_peer.pop(client.peer, None)
@@ -107,7 +107,7 @@ class FabricListener:
         try:
             certificates = load_pem_x509_certificates(chain)
             public = load_pem_private_key(key, None).public_key() if has_usual_key(certificates[0]) else None
-        except (ValueError, TypeError, InvalidVersion, UnsupportedAlgorithm):
+        except ValueError, TypeError, InvalidVersion, UnsupportedAlgorithm:
             public = None
         curve = public.curve if isinstance(public, ec.EllipticCurvePublicKey) else None
         if not isinstance(public, rsa.RSAPublicKey) and not isinstance(curve, ec.SECP256R1 | ec.SECP384R1):
@@ -133,7 +133,7 @@ class FabricListener:
             self._context.on_rejected("there are too many connections")
         return has_room
 
-    async def connect(self, client: "_Client") -> "_Side | None":
+    async def connect(self, client: _Client) -> _Side | None:
         """Return a new connection to the gRPC server, or log why there is none."""
         loop, path = asyncio.get_running_loop(), f"/proc/self/fd/{self._socket_file}"
         try:
@@ -164,7 +164,7 @@ class _Side(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, other: "_Side | None" = None) -> None:
+    def __init__(self, other: _Side | None = None) -> None:
         self.other = other
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -33,7 +33,7 @@ class AtomicBroadcast:
             raise Refused("the proxy is stopping", Status.SERVICE_UNAVAILABLE)
         return found
 
-    async def broadcast(self, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def broadcast(self, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """Yield a response to each envelope, in order."""
         stream = Stream()
         results: asyncio.Queue[asyncio.Future[Refused | None] | Refused | None] = asyncio.Queue(WINDOW)
@@ -58,7 +58,7 @@ class AtomicBroadcast:
         self,
         messages: AsyncIterator[bytes],
         stream: Stream,
-        results: "asyncio.Queue[asyncio.Future[Refused | None] | Refused | None]",
+        results: asyncio.Queue[asyncio.Future[Refused | None] | Refused | None],
     ) -> None:
         ahead_bytes, last, ending = 0, None, None
         try:
@@ -75,7 +75,7 @@ class AtomicBroadcast:
             ending = error
         await results.put(ending)
 
-    async def deliver(self, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def deliver(self, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """Yield the blocks that each `SeekInfo` asks for, and then a status."""
         async for message in messages:
             try:

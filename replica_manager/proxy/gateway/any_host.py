@@ -95,6 +95,6 @@ def cell_addresses(config: Config) -> tuple[set[IpAddress], list[str]]:
     for host in sorted(set(filter(None, named_hosts(config)))):
         try:
             addresses.update(destination(str(entry[4][0])) for entry in socket.getaddrinfo(host, None))
-        except (socket.gaierror, UnicodeError):
+        except socket.gaierror, UnicodeError:
             unknown.append(host)
     return addresses, unknown

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class GatewayHooks(NamedTuple):
     """What makes a proxy a gateway."""
 
-    create: Callable[[IntakePort, Callable[[str, str], None]], "Gateway"]
+    create: Callable[[IntakePort, Callable[[str, str], None]], Gateway]
     """Takes the port to the cell, and a function that logs a line of some kind."""
     confine: Callable[[Sequence[Path]], None]
     """Drops the process's privileges. Takes the files that the proxy would read again if they changed."""

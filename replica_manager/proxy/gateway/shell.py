@@ -223,7 +223,7 @@ class Gateway:
             session.close()
 
     def _send(self, send: Send) -> None:
-        def on_sent(sending: "asyncio.Future[Result]") -> None:
+        def on_sent(sending: asyncio.Future[Result]) -> None:
             if sending.cancelled():
                 return
             if isinstance(result := sending.result(), Failure) and send.kind != m.PROBE:

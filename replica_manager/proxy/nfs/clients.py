@@ -93,7 +93,7 @@ class _Client:
     since_us: int
     """When it started; 0 if that is unknown."""
     last_xid: int
-    mount: "_Mount | None" = None
+    mount: _Mount | None = None
     """The mount that preceded its first connection, and may be its own."""
     connection_count: int = 0
     seen_us: int = 0
@@ -129,7 +129,7 @@ class _Client:
         lead = self.lead(xid)
         return max(0, -lead - self.open_count, lead - 1)
 
-    def is_twin_of(self, other: "_Client") -> bool:
+    def is_twin_of(self, other: _Client) -> bool:
         """Whether the two may use the same ids. Without a known start, ids that are only close are taken as random."""
         span = RUN_IDS if self.since_us and other.since_us else 1
         is_close = abs(_ahead(self.first_xid, other.first_xid)) < span

@@ -148,7 +148,7 @@ class NfsListener:
         for task in self.tasks:
             task.cancel()
 
-    def acquire(self, connection: "_Connection") -> bool:
+    def acquire(self, connection: _Connection) -> bool:
         """Take a permit. If there is none, return False, and call `connection.advance` when there is."""
         if not self._has_permit_for(connection):
             self._waiting[connection] = None
@@ -167,12 +167,12 @@ class NfsListener:
                 del self._waiting[connection]
                 connection.advance()
 
-    def forget(self, connection: "_Connection") -> None:
+    def forget(self, connection: _Connection) -> None:
         """Unregister a closed connection."""
         self.connections.discard(connection)
         self._waiting.pop(connection, None)
 
-    def _has_permit_for(self, connection: "_Connection") -> bool:
+    def _has_permit_for(self, connection: _Connection) -> bool:
         held, total = self._permits[connection.address], self._permits.total()
         if self.is_finishing:
             return False

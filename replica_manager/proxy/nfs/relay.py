@@ -106,7 +106,7 @@ def predict(record: bytes) -> Prediction:
         if call.program != NFS_PROGRAM:
             return UNPREDICTED
         buckets = _buckets(call.procedure, call.arguments)
-    except (CallRefused, XdrError):
+    except CallRefused, XdrError:
         return UNPREDICTED
     # READDIRPLUS returns the attributes of the parent and of each subdirectory.
     return Prediction(buckets, touches_all=call.procedure in (Procedure.READDIRPLUS, Procedure.FSSTAT))

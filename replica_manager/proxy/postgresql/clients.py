@@ -42,7 +42,7 @@ class Client:
     """A session that has logged in. It is in `clients`, by its process id, until `close`."""
 
     def __init__(
-        self, clients: dict[int, "Client"], cell: Cell, session: Session, writer: asyncio.StreamWriter, greeting: bytes
+        self, clients: dict[int, Client], cell: Cell, session: Session, writer: asyncio.StreamWriter, greeting: bytes
     ) -> None:
         """`greeting` has the session's ParameterStatus messages."""
         self._clients, self._cell, self._session, self._writer = clients, cell, session, writer

@@ -4,9 +4,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from enum import Enum, auto
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
-from typing import NamedTuple, TypeVar
-
-_Node = TypeVar("_Node", bound=Hashable)
+from typing import NamedTuple
 
 
 class Awaited(Enum):
@@ -37,7 +35,7 @@ class Remedy(Enum):
     FAIL = auto()
 
 
-def break_cycle(graph: Mapping[_Node, Edges], deadlock_s: float) -> tuple[_Node, Remedy] | None:
+def break_cycle[Node: Hashable](graph: Mapping[Node, Edges], deadlock_s: float) -> tuple[Node, Remedy] | None:
     """Choose a transaction in one cycle, and its remedy. Return None if there is no cycle, or it is too young.
 
     A cycle of locks alone is a deadlock in PostgreSQL too, and always ends with a failure. A cycle that includes a
@@ -58,13 +56,13 @@ def break_cycle(graph: Mapping[_Node, Edges], deadlock_s: float) -> tuple[_Node,
     return min(cycle, key=lambda node: (node not in locks, graph[node].waited_s)), Remedy.FAIL
 
 
-def _cycle_of(graph: Mapping[_Node, Edges]) -> list[_Node]:
-    nodes: dict[object, _Node] = {node: node for node in graph}
+def _cycle_of[Node: Hashable](graph: Mapping[Node, Edges]) -> list[Node]:
+    nodes: dict[object, Node] = {node: node for node in graph}
     waits = {node: [nodes[holder] for holder in edges.holders if holder in nodes] for node, edges in graph.items()}
     return find_cycle(waits)
 
 
-def find_cycle(waits: dict[_Node, list[_Node]]) -> list[_Node]:
+def find_cycle[Node: Hashable](waits: dict[Node, list[Node]]) -> list[Node]:
     """Return nodes of which each waits for the one before, and the last is the first; or nothing."""
     try:
         TopologicalSorter(waits).prepare()

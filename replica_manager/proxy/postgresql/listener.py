@@ -91,14 +91,14 @@ class PostgresListener:
             writer.transport.abort()
             task.cancel()
 
-    def _accept(self, reader: "_Reader", writer: asyncio.StreamWriter) -> None:
+    def _accept(self, reader: _Reader, writer: asyncio.StreamWriter) -> None:
         if len(self.connections) < self._connections_max + EXTRA_CONNECTIONS:
             self.connections[writer] = asyncio.create_task(self._serve(reader, writer))
         else:
             self._refuse(writer, self._too_many())
             writer.close()
 
-    async def _serve(self, reader: "_Reader", writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, reader: _Reader, writer: asyncio.StreamWriter) -> None:
         try:
             # asyncio sets this only on a socket that was created with IPPROTO_TCP.
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -108,7 +108,7 @@ class PostgresListener:
             _send_fatal(writer, error)
         except ssl.SSLError as error:
             self._on_rejected(f"TLS failed: {error.reason}")
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # The client has left.
         finally:
             del self.connections[writer]
@@ -117,7 +117,7 @@ class PostgresListener:
                 asyncio.get_running_loop().call_later(CLOSE_S, writer.transport.abort)
             writer.close()
 
-    async def _log_in(self, reader: "_Reader", writer: asyncio.StreamWriter) -> dict[str, str] | None:
+    async def _log_in(self, reader: _Reader, writer: asyncio.StreamWriter) -> dict[str, str] | None:
         """Return the startup parameters of a client that has proved its password, or None if there is no session."""
         try:
             async with asyncio.timeout(self._login_s):
@@ -143,7 +143,7 @@ class PostgresListener:
             return parameters
         return None
 
-    async def _negotiate(self, reader: "_Reader", writer: asyncio.StreamWriter) -> tuple[int, bytes, bytes]:
+    async def _negotiate(self, reader: _Reader, writer: asyncio.StreamWriter) -> tuple[int, bytes, bytes]:
         """Answer requests for encryption. Return the next packet's code and body, and the certificate's hash if any."""
         unasked, certificate_hash = {SSL_REQUEST, GSSENC_REQUEST}, b""
         while True:
@@ -164,7 +164,7 @@ class PostgresListener:
             unasked.clear()
 
     async def _authenticate(
-        self, reader: "_Reader", writer: asyncio.StreamWriter, role: str, certificate_hash: bytes
+        self, reader: _Reader, writer: asyncio.StreamWriter, role: str, certificate_hash: bytes
     ) -> None:
         async def ask(code: int, data: bytes) -> bytes:
             _send(writer, _authentication(code, data))

@@ -131,7 +131,7 @@ class Pins:
                 self._cell.in_background(self.release_unused())
             try:
                 reply, output = await self._cell.execute(request)
-            except (UnknownOutcome, asyncio.CancelledError):
+            except UnknownOutcome, asyncio.CancelledError:
                 self.commit_count += may_commit
                 raise
             self.commit_count += may_commit and _may_have_committed(request, reply)

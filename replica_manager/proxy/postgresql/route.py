@@ -86,7 +86,7 @@ class Route:
         need = self._known.need
         try:
             return await self._run()
-        except (SqlError, asyncio.CancelledError):
+        except SqlError, asyncio.CancelledError:
             transcript = self._own.transcript
             was_exclusive = transcript.sharing == requests.EXCLUSIVE
             self._known.withdraw_need(need, has_written=transcript.writes, was_exclusive=was_exclusive)

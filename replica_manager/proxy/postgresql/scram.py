@@ -32,7 +32,7 @@ class Verifier(NamedTuple):
     server_key: bytes
 
     @classmethod
-    def of(cls, role: str, stored: str | None, secret: bytes) -> "Verifier":
+    def of(cls, role: str, stored: str | None, secret: bytes) -> Verifier:
         """Parse `pg_authid.rolpassword`. A role without a SCRAM password gets a verifier that no password matches.
 
         Its salt depends only on `role` and `secret`, so repeated attempts do not reveal whether the role exists.

@@ -17,7 +17,7 @@ class Syntax(NamedTuple):
     client_encoding: str = "UTF8"
     standard_conforming_strings: str = "on"
 
-    def refusal(self, text: bytes, former: "Syntax") -> SqlError | None:
+    def refusal(self, text: bytes, former: Syntax) -> SqlError | None:
         """Return an error if a text that was sent with the `former` settings could now mean something else."""
         if self.client_encoding != former.client_encoding and not text.isascii():
             name = "client_encoding"

@@ -47,7 +47,7 @@ class Shared(NamedTuple):
     limits: Limits
     now_s: Callable[[], float]
     """The clock of the event loop."""
-    waits: "Waits[Transaction]"
+    waits: Waits[Transaction]
     tables: TableLocks
 
 

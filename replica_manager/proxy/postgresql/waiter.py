@@ -45,7 +45,7 @@ class Waiter:
 
     # ── the wait-for graph ──
 
-    def _waiting(self, blockers: _Blockers) -> "Waiter":
+    def _waiting(self, blockers: _Blockers) -> Waiter:
         """Return a context manager that puts the step into the wait-for graph. A generator would slow every round."""
         self._blockers = blockers
         return self

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from exec_wrapper.protocol.sql.requests import BLOCKED, LOCKED, Reply, Timeouts
 from exec_wrapper.protocol.sql.statements import name_of
@@ -25,7 +25,6 @@ ASSUMED_DEADLOCK = partial(
 """The holder of that lock may be waiting for another connection of its own program, which no graph shows."""
 _ABANDONED = partial(SqlError, "57014", "canceling statement because its client has closed the connection")
 _NAME_BYTES_MAX = 63
-_Transaction = TypeVar("_Transaction", bound=Hashable)
 
 
 class Holder(Protocol):
@@ -116,21 +115,21 @@ class Waiting(Protocol):
         """End a cycle."""
 
 
-class Waits(Generic[_Transaction]):
+class Waits[Transaction: Hashable]:
     """Examines the wait-for graph while any two steps wait (C10)."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits, self._loop = limits, asyncio.get_running_loop()
-        self.transactions: dict[_Transaction, Waiting] = {}
+        self.transactions: dict[Transaction, Waiting] = {}
         self._is_checking = False
 
-    def add(self, transaction: _Transaction, step: Waiting) -> None:
+    def add(self, transaction: Transaction, step: Waiting) -> None:
         """`remove` must follow."""
         assert transaction not in self.transactions, "C10: a transaction has one wait at a time"
         self.transactions[transaction] = step
         self._maybe_check_later()
 
-    def remove(self, transaction: _Transaction) -> None:
+    def remove(self, transaction: Transaction) -> None:
         """Its wait has ended."""
         del self.transactions[transaction]
 

@@ -21,7 +21,7 @@ class Link(NamedTuple):
     digest: str
     """Of all records up to that sequence number, in hexadecimal. Empty if release 0.3.0 has archived the last ones."""
 
-    def extended(self, records: Iterable[Record], through: int) -> "Link":
+    def extended(self, records: Iterable[Record], through: int) -> Link:
         """Return the link at `through`. Records outside the range between the two are ignored."""
         digest = bytes.fromhex(self.digest)
         for kind, sequence, time_us, _, data in records:
@@ -31,7 +31,7 @@ class Link(NamedTuple):
                 digest = hasher.digest()
         return Link(through, digest.hex())
 
-    def contradicts(self, other: "Link") -> bool:
+    def contradicts(self, other: Link) -> bool:
         """Return whether the two are known to be at the same place in different histories."""
         return self.through == other.through and bool(self.digest and other.digest) and self.digest != other.digest
 

@@ -136,7 +136,7 @@ def parse(line: bytes) -> Line | None:
         return None
     try:
         record = msgspec.json.decode(found[2], type=AuditRecord)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return Line(bytes.fromhex(found[1].decode()), found[2], record)
 

@@ -160,7 +160,7 @@ def _newest_id(path: Path, files_kept: int) -> int:
         for line in reversed(lines):
             try:
                 return msgspec.json.decode(line, type=_Identified).id
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 continue
     return 0
 

@@ -155,7 +155,7 @@ class OpenStateFile:
         self.name = str(path)
         self.size = os.fstat(self._descriptor).st_size
 
-    def __enter__(self) -> "OpenStateFile":
+    def __enter__(self) -> OpenStateFile:
         return self
 
     def __exit__(self, *_: object) -> None:

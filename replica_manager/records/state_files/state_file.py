@@ -82,7 +82,7 @@ class StateFile:
     byte_count: int
     """The total size of all parts."""
     _source: ByteSource
-    _offsets: "array[int]"
+    _offsets: array[int]
 
     @property
     def part_count(self) -> int:

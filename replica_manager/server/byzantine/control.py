@@ -110,7 +110,7 @@ async def open_endpoints(
         await serve_health(bound.text, status, server.events.report, stack)
 
 
-def _watch_hosts(config: Config, server: ByzantineServer, lifecycle: Lifecycle) -> "HostWatch":
+def _watch_hosts(config: Config, server: ByzantineServer, lifecycle: Lifecycle) -> HostWatch:
     from replica_manager.server.byzantine.host_watch import HostWatch
 
     begin_maintenance = partial(server.maintenance.on_message, message=Maintenance(is_on=True))

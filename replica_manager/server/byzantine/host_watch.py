@@ -45,7 +45,7 @@ class HostWatch:
         self.configure(config)
         try:
             self._note = msgspec.json.decode(self._file.read_bytes(), type=_Note)
-        except (FileNotFoundError, ValueError, msgspec.DecodeError):  # The next turn replaces a damaged file too.
+        except FileNotFoundError, ValueError, msgspec.DecodeError:  # The next turn replaces a damaged file too.
             self._note = _Note(clock_s())
             replace_file(self._file, msgspec.json.encode(self._note))
 

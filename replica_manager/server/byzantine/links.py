@@ -90,7 +90,7 @@ class Link(PeerConnection):
         self,
         owner: ConnectionOwner,
         context: ssl.SSLContext,
-        on_frame: Callable[["Link"], None],
+        on_frame: Callable[[Link], None],
         *,
         is_of_client: bool,
         dialed: tuple[str, Address] | None = None,

@@ -192,7 +192,7 @@ class _Assembly:
             server.halt()
         return server
 
-    def _open_tpm(self) -> "TpmWorker":
+    def _open_tpm(self) -> TpmWorker:
         from replica_manager.server.byzantine.tpm_worker import TpmWorker
 
         worker = TpmWorker(tpm_path(self._config, self._id))
@@ -285,7 +285,7 @@ class _Assembly:
 
     async def _connector(
         self, membership: Membership, watch: ServiceWatch, log: ServerLog, imported: ImportedState | None
-    ) -> "tuple[ConnectLink, StateImport | None]":
+    ) -> tuple[ConnectLink, StateImport | None]:
         """Return the function that connects to a domain's wrapper, and the import if the cell starts from a file."""
         agreed = Application.of(membership)
         sizes = {"frame_bytes_max": agreed.frame_bytes_max, "state_part_bytes_max": agreed.state_part_bytes_max}

@@ -62,9 +62,9 @@ class ByzantineServer:
         hypervisor: Hypervisor,
         connect: ConnectLink,
         service_watch: ServiceWatch,
-        state_import: "StateImport | None",
+        state_import: StateImport | None,
         maintenance: MaintenanceState,
-        tpm: "TpmWorker | None" = None,
+        tpm: TpmWorker | None = None,
     ) -> None:
         """Claim the storage directories and start the log's worker. Nothing else happens before `begin`.
 

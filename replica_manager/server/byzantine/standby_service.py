@@ -29,7 +29,7 @@ class StandbyService:
                 self._name, self._is_new = hello.service, False
             if self._name not in ("", hello.service):
                 raise LinkError(f"it runs {hello.service}, but this standby follows {self._name}; correct [service]")
-        except (LinkError, OSError):
+        except LinkError, OSError:
             link.close()
             raise
         return link, hello

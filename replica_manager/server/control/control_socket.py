@@ -223,7 +223,7 @@ class ControlSocket:
                     await _write(writer, Response(request.id, result={"name": caller.name, "role": caller.role}))
                 else:
                     await self._answer(request, reader, writer, caller)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return  # the client is gone or stuck, so there is no one to notify
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, caller: Caller) -> Request | None:
@@ -362,7 +362,7 @@ def _answers(path: Path) -> bool:
         probe.settimeout(PROBE_TIMEOUT_S)
         try:
             probe.connect(os.fspath(path))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         except TimeoutError:
             return True  # the backlog is full, so a process is listening

@@ -125,7 +125,7 @@ async def open_endpoints(
         await serve_health(bound.text, handlers.status, server.events.report, stack)
 
 
-def _drill_commands(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> "DrillCommands | None":
+def _drill_commands(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> DrillCommands | None:
     """Load the code for drills only if the configuration enables them."""
     if not config.drills.enabled:
         return None

@@ -118,7 +118,7 @@ def _examined(value: bytes) -> memoryview:
     return memoryview(value)[:EXAMINED_BYTES_MAX]
 
 
-def _run_child(job: MaskDispute | MaskRequestLines, result_type: type[Result]) -> Result:
+def _run_child[Result](job: MaskDispute | MaskRequestLines, result_type: type[Result]) -> Result:
     """Run one child process to its end, and return its result. Blocks.
 
     Input and output are files in memory, so neither reaches a disk. The child's error output is dropped, because a
@@ -145,6 +145,6 @@ def _run_child(job: MaskDispute | MaskRequestLines, result_type: type[Result]) -
         reason = f"took more than {MASKING_TIMEOUT_S} s"
     except OSError as error:
         reason = f"cannot be started: {error.strerror}"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         reason = "returned an invalid result"
     raise RequestRefused("failed", f"the evidence is not shown: the process that masks credentials {reason}")

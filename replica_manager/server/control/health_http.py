@@ -148,7 +148,7 @@ class AdminServer:
         except TimeoutError:
             self._log_event("admin_refused", f"no request within {self._read_timeout_s:g} s")
             return
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             return  # the client is gone
         except asyncio.LimitOverrunError:
             head = b""
@@ -159,7 +159,7 @@ class AdminServer:
             writer.write(_encode(answer, with_body=method != "HEAD"))
             async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await writer.drain()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return
 
     def _log_event(self, kind: str, reason: str) -> None:

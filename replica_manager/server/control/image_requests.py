@@ -41,7 +41,7 @@ def image_handlers(config: Config, server: int) -> dict[str, Handler]:
     )
 
 
-def _in_thread(
+def _in_thread[**ParametersP, ResultT](
     executor: ThreadPoolExecutor, action: Callable[ParametersP, ResultT]
 ) -> Callable[ParametersP, Awaitable[ResultT]]:
     async def handle(*values: ParametersP.args, **named: ParametersP.kwargs) -> ResultT:

@@ -254,7 +254,7 @@ class ManagementPort:
         try:
             keep_alive(connection)
             operators = self._tls.management_context(self._keys.directory / OPERATORS_AUTHORITY)
-        except (OSError, TransportError):
+        except OSError, TransportError:
             connection.close()
             raise
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(REQUEST_BYTES_MAX)
@@ -278,7 +278,7 @@ class ManagementPort:
         try:
             name = certificate_uri(tls).removeprefix(f"spare://{self._cell}/")
             key, expires_s = key_id(certificate), expiry_in(certificate).timestamp()
-        except (LinkRefused, ValueError):
+        except LinkRefused, ValueError:
             return Caller("", "", host), 0
         if is_operator and (found := re.fullmatch(f"operator/({VIEWER}|{ADMIN}|{FOLLOWER})/(.+)", name)):
             return Caller(found[2], found[1], host, key), expires_s

@@ -75,7 +75,7 @@ class Timetable(msgspec.Struct, frozen=True):
             return self.began_s + interval_s / RETRIES_PER_INTERVAL
         return self.since_s + turn * interval_s if self.scrub_s is None else self.scrub_s + interval_s
 
-    def not_after(self, now_s: float) -> "Timetable":
+    def not_after(self, now_s: float) -> Timetable:
         """Return the timetable for a clock that may have been set back, which must not postpone the next scrub."""
         names = ("since_s", "began_s", "scrub_s", "recovery_s", "checkpoint_s")
         return replace(self, **{name: now_s for name in names if (getattr(self, name) or 0) > now_s})

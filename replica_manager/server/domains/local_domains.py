@@ -86,7 +86,7 @@ ConnectLink = Callable[
 class _Domain:
     spec: DomainSpec
     suspension: Suspension
-    connecting: "asyncio.Task[tuple[DomainLink, WrapperHello]] | None" = None
+    connecting: asyncio.Task[tuple[DomainLink, WrapperHello]] | None = None
     """The task that waits for the wrapper's handshake while the domain boots."""
     link: DomainLink | None = None
     service: str = ""
@@ -293,7 +293,7 @@ class LocalDomains:
             record.end()
         record.power_chain = start_task(self._do_power(record, action, record.power_chain), self._tasks)
 
-    async def _do_power(self, record: _Domain, action: PowerAction, before: "asyncio.Task[None] | None") -> None:
+    async def _do_power(self, record: _Domain, action: PowerAction, before: asyncio.Task[None] | None) -> None:
         if before is not None and not before.done():
             await asyncio.wait([before])
         domain = record.spec.domain_id

@@ -84,7 +84,7 @@ class OutboxWatch:
     def _on_report(self, domain: str, claim: OutboxClaim, text: str) -> None:
         try:
             report = OutboxReport(*msgspec.structs.astuple(msgspec.json.decode(text, type=_REPORT)))
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeError, RecursionError:
             return
         if not all(0 <= figure <= 2**53 for figure in report if isinstance(figure, int)):
             return

@@ -63,7 +63,7 @@ class DomainSpecs:
         disk = storage / disk_name(self._config, domain)
         return self._of_image(domain, image, channel, disk, console, reuse_disk=reuse_disk)
 
-    def _program(self, wanted: str) -> "Program | None":
+    def _program(self, wanted: str) -> Program | None:
         """Return the program image of a child process; None if no image is configured."""
         name = self.image_override or wanted or self._server.image
         return program_image(self._config, name) if name else None

@@ -21,7 +21,7 @@ the writes, frames and slots.
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 from agreement.changes import Change
 from agreement.identifiers import MemberId
@@ -75,7 +75,7 @@ class AgreementCounters:
 CoreT = TypeVar("CoreT", bound=MemberCore)
 
 
-class MemberDriver(Generic[CoreT]):
+class MemberDriver[CoreT: MemberCore]:
     """Runs one core in the event loop in which the driver is created.
 
     The caller owns the storage, and closes it after `close`.

@@ -29,7 +29,7 @@ def certificate_report(files: MemberFiles, now: datetime.datetime | None = None)
     now = now or datetime.datetime.now(datetime.UTC)
     try:
         expires, name = min((expiry_of(path), path.name) for path in (files.authority, files.certificate))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     at, days_left = expires.strftime("%Y-%m-%d %H:%M UTC"), (expires - now).days
     what = "expired" if expires <= now else "expires"

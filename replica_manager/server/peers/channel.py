@@ -5,7 +5,7 @@ The messages posted to a member in one event loop iteration are sent as one fram
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.codec import PeerCodec
@@ -17,7 +17,7 @@ from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 MessageT = TypeVar("MessageT")
 
 
-class PeerChannel(Generic[MessageT]):
+class PeerChannel[MessageT]:
     """A member's channel to all other members."""
 
     def __init__(

@@ -7,7 +7,7 @@ Source: the msgpack specification, formats `fixarray`, `array 16`, `array 32`.
 
 import struct
 from collections.abc import Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -25,7 +25,7 @@ _ARRAY_OF_ONE: Final = b"\x91"
 _ARRAY_16 = struct.Struct(">BH")
 
 
-class PeerCodec(Generic[MessageT]):
+class PeerCodec[MessageT]:
     """Encodes and decodes the messages of one channel.  Pure."""
 
     def __init__(self, message_type: Any, frame_bytes_max: int) -> None:

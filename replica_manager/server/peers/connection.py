@@ -26,22 +26,22 @@ _P = ParamSpec("_P")
 class ConnectionOwner(Protocol):
     """The callbacks through which a connection reports to the transport."""
 
-    def connection_begun(self, connection: "PeerConnection") -> None:
+    def connection_begun(self, connection: PeerConnection) -> None:
         """TCP is connected, but the peer has not sent its greeting. `connection_closed` always follows eventually."""
 
-    def connection_opened(self, connection: "PeerConnection") -> None:
+    def connection_opened(self, connection: PeerConnection) -> None:
         """The link is open, and `connection.member` is known."""
 
-    def connection_frames(self, connection: "PeerConnection", frames: list[bytes]) -> None:
+    def connection_frames(self, connection: PeerConnection, frames: list[bytes]) -> None:
         """Frames have arrived."""
 
-    def connection_drained(self, connection: "PeerConnection") -> None:
+    def connection_drained(self, connection: PeerConnection) -> None:
         """The socket accepts data again."""
 
-    def connection_refused(self, connection: "PeerConnection", refusal: LinkRefused) -> None:
+    def connection_refused(self, connection: PeerConnection, refusal: LinkRefused) -> None:
         """The peer violated the protocol. `connection_closed` follows."""
 
-    def connection_closed(self, connection: "PeerConnection", error: Exception | None) -> None:
+    def connection_closed(self, connection: PeerConnection, error: Exception | None) -> None:
         """The connection is closed."""
 
 

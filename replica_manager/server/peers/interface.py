@@ -6,7 +6,7 @@ agreement on its timers, and voting when a link comes up or `ResyncNeeded` is re
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import RefusalReason
@@ -110,7 +110,7 @@ class PeerCounters:
 
 # No slots: in Python 3.11, a frozen generic class with slots cannot be called as `ChannelHandler[X](…)`.
 @dataclass(frozen=True)
-class ChannelHandler(Generic[MessageT]):
+class ChannelHandler[MessageT]:
     """The callbacks of a channel. They run in the event loop and must not block or raise."""
 
     on_messages: Callable[[MemberId, list[MessageT]], None]

@@ -33,7 +33,7 @@ def require_promoted(config: Config, server: int) -> None:
         _require_origin(config, file.read_text(errors="replace") if file.exists() else "")
 
 
-def require_source(config: Config, first: "Pairing") -> None:
+def require_source(config: Config, first: Pairing) -> None:
     """With `pbft` and `rebft`, raise `StandbyError` if the first membership contradicts the host's records."""
     _require_origin(config, first.source.start.chain.hex() if first.source else "")
 

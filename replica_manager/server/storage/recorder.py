@@ -102,7 +102,7 @@ class Recorder:
         try:
             file.raw.close()
             file.close()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
 
 

@@ -86,7 +86,7 @@ class UpdateArchive:
         self._notes_file = directory / _NOTES
         try:
             self._notes = msgspec.json.decode(self._notes_file.read_bytes(), type=_Notes)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             self._notes = _Notes()
         if has_loss:
             self._store(_Notes(max(int(time.time()), self._notes.timeline + 1)), _EVERYTHING)
@@ -222,7 +222,7 @@ class UpdateArchive:
         if found is None:
             try:
                 found = await self._in_thread(self._files.read_file, after)
-            except (ArchiveError, OSError):
+            except ArchiveError, OSError:
                 return None
             self._recent = [*self._recent[:1], found]
         start = bisect_right(found.records, after, key=lambda record: record.sequence)

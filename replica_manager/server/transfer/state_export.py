@@ -163,7 +163,7 @@ class StateExport:
             async with contextlib.aclosing(self._write(self._writer, executor)) as reports:
                 async for report in reports:
                     yield report
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             if not self._is_whole:
                 self._record("export_failed", {"file": str(path), "reason": "the export was aborted"})
             raise

@@ -99,7 +99,7 @@ class StateImport:
             self._domain = self._filling = None
         return link, hello
 
-    async def _import(self, session: "_ImportSession", link: DomainLink, hello: WrapperHello) -> None:
+    async def _import(self, session: _ImportSession, link: DomainLink, hello: WrapperHello) -> None:
         head = self._state.head
         require_service(self._state, self._name, hello.service)
         if hello.cursor != IMPORT_POINT or hello.state_format < head.state_format:
@@ -113,7 +113,7 @@ class StateImport:
             raise session.failure("it did not confirm that the state is durable")
         await self._compare(session, link)
 
-    async def _fill(self, session: "_ImportSession", link: DomainLink) -> None:
+    async def _fill(self, session: _ImportSession, link: DomainLink) -> None:
         state, domain = self._state, session.domain
         digests = state.part_digests
         self._filling = filling = Filling(domain, IMPORT_POINT, state.head.state_format, digests, lambda _: (domain,))
@@ -130,7 +130,7 @@ class StateImport:
             if not is_pong and not (isinstance(answer, StateSet) and filling.on_set(answer.point)):
                 raise session.failure(f"it sent an unexpected {type(answer).__name__}")
 
-    async def _compare(self, session: "_ImportSession", link: DomainLink) -> None:
+    async def _compare(self, session: _ImportSession, link: DomainLink) -> None:
         async for reader in _snapshot(session, link, self._state.head.state_format):
             if reader.part_digests != self._state.part_digests[: (count := len(reader.part_digests))]:
                 raise session.failure(f"part {count} of the state that it returned differs from the file")
@@ -165,7 +165,7 @@ def expecting_import(connect: ConnectLink, state_format: int, digest: bytes, tim
     return checked
 
 
-async def _snapshot(session: "_ImportSession", link: DomainLink, state_format: int) -> AsyncIterator[StateReader]:
+async def _snapshot(session: _ImportSession, link: DomainLink, state_format: int) -> AsyncIterator[StateReader]:
     """Ask the domain for its state, and yield the reader after each part."""
     reader = StateReader(IMPORT_POINT)
     link.send(TakeState(IMPORT_POINT - 1, IMPORT_POINT, state_format))

@@ -189,7 +189,7 @@ class Excerpt(NamedTuple):
     actual: bytes | None
 
     @classmethod
-    def of(cls, difference: Difference, before: int = 16, after: int = 48) -> "Excerpt":
+    def of(cls, difference: Difference, before: int = 16, after: int = 48) -> Excerpt:
         """Shorten a difference to the part that a report shows."""
         place, expected, actual = difference
         offset = difference.offset
@@ -239,13 +239,13 @@ class Finding:
         files = self.files if self.cause is Cause.UNLISTED_FILE else []
         return list(filter(is_data, files))
 
-    def resembles(self, other: "Finding") -> bool:
+    def resembles(self, other: Finding) -> bool:
         """Return whether a finding of another rehearsal with the same requests may be this one."""
         shared_steps = {step for _, step in self.sightings} & {step for _, step in other.sightings}
         is_same_kind = bool(self.instances) == bool(other.instances)
         return self.symptom == other.symptom or bool(is_same_kind and shared_steps and self.subject in other.subjects)
 
-    def absorb(self, other: "Finding") -> None:
+    def absorb(self, other: Finding) -> None:
         """Count another finding as a repetition of this one."""
         self.instances = list(dict.fromkeys(self.instances + other.instances))
         self.subjects = list(dict.fromkeys(self.subjects + other.subjects))[:FILES_MAX]

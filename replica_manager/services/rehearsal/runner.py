@@ -121,7 +121,7 @@ class InitialState(NamedTuple):
     """The instances already start with it."""
 
     @classmethod
-    def of(cls, file: StateFile) -> "InitialState":
+    def of(cls, file: StateFile) -> InitialState:
         """Return the state in a file, which must stay open."""
         return cls(map(file.part, range(file.part_count)), file.head.state_format, file.head.service_time_us)
 
@@ -196,7 +196,7 @@ class Rehearsal:
         self._starts: dict[str, int] = {}
         """For each daemon, the number of its latest start."""
 
-    def run(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None = None) -> Result:
+    def run(self, traffic: Callable[[Rehearsal], object], state: InitialState | None = None) -> Result:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
 
         Raises:
@@ -221,7 +221,7 @@ class Rehearsal:
         """What `run` returns, or has found before it was interrupted."""
         return self._result
 
-    def _run_stages(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None) -> None:
+    def _run_stages(self, traffic: Callable[[Rehearsal], object], state: InitialState | None) -> None:
         with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
             self._transcript = Transcript(Path(directory))
             try:
@@ -352,7 +352,7 @@ class Rehearsal:
         if self._live is not None:
             try:
                 self._replay(self._live, number)
-            except (_Stopped, _Repetitive):
+            except _Stopped, _Repetitive:
                 self._live = None
                 self._report("further requests are served, and compared after Ctrl-C")
         return execution.reply
@@ -385,7 +385,7 @@ class Rehearsal:
                 self._add_divergence(replica, Finding(Cause.FAILURE, 0, "", str(error)))
                 raise _Stopped from error
 
-    def _run_warm(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None) -> None:
+    def _run_warm(self, traffic: Callable[[Rehearsal], object], state: InitialState | None) -> None:
         with self._started(WARM) as self._warm:
             self.description = self._warm.description
             self._result.service = self.description.name

@@ -150,7 +150,7 @@ def _answer(connection: socket.socket, framer: HttpFramer, send: Callable[[bytes
         with suppress(OSError):
             connection.sendall(error_reply(rejected.status, rejected.reason, is_last=True))
         return False
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         return False
     return bool(data)
 

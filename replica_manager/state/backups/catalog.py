@@ -124,7 +124,7 @@ def moment_text(time_us: int) -> str:
     """Return a time in this machine's zone, in a form that `--until` takes."""
     try:
         moment = datetime.fromtimestamp(time_us // 1_000_000).astimezone().replace(microsecond=time_us % 1_000_000)
-    except (OverflowError, OSError, ValueError):  # the value may come from a faulty server
+    except OverflowError, OSError, ValueError:  # the value may come from a faulty server
         return f"an impossible time ({time_us} microseconds)"
     return moment.isoformat(timespec="milliseconds")
 
@@ -135,7 +135,7 @@ def tags_of(cell: str, content: Base | Volume) -> list[str]:
     return ["spare", *(f"{key}={value}" for key, value in fields.items() if key != "snapshot" and value != "")]
 
 
-def read_catalog(snapshots: Iterable[Mapping[str, Any]], cell: str, *, accepts_other: bool = False) -> "Catalog":
+def read_catalog(snapshots: Iterable[Mapping[str, Any]], cell: str, *, accepts_other: bool = False) -> Catalog:
     """Return the catalog of `cell`; with `accepts_other`, that of the only cell if `cell` has no snapshot.
 
     Raises:

@@ -74,7 +74,7 @@ class Survey:
         ages_s = sorted(holdings.pushed_age_s for holdings in self.current.values())
         return next(iter(ages_s[self.needed - 1 :]), float("inf"))
 
-    def since(self, former: "Survey") -> "Survey":
+    def since(self, former: Survey) -> Survey:
         """Return this survey, but count a server as silent unless it has run without a restart since `former`."""
         runs = {server: holdings.run for server, holdings in former.holdings.items()}
         same = {server: holdings for server, holdings in self.holdings.items() if holdings.run == runs.get(server)}

@@ -115,7 +115,7 @@ def record_load(backup: Backup, problem: str) -> None:
 def _read_loads(directory: Path, cell: str) -> dict[str, _Load]:
     try:
         return msgspec.json.decode((directory / f".{cell}.loads").read_bytes(), type=dict[str, _Load])
-    except (OSError, msgspec.DecodeError):  # The backups then count as never loaded.
+    except OSError, msgspec.DecodeError:  # The backups then count as never loaded.
         return {}
 
 

@@ -259,7 +259,7 @@ class OffSite:
         finally:
             has_ended.set()
 
-    def _keep_pushing(self, turn: "Turn", on_failure: Callable[[Exception], None], has_ended: threading.Event) -> None:
+    def _keep_pushing(self, turn: Turn, on_failure: Callable[[Exception], None], has_ended: threading.Event) -> None:
         due_s, last_failure = time.monotonic(), ""
         while not has_ended.wait(max(0.0, due_s - time.monotonic())):
             due_s = time.monotonic() + self._rules.archive_interval_s

@@ -65,7 +65,7 @@ def remove_abandoned(repository: str, catalog: Catalog) -> list[Path]:
         try:
             files = (*directory.glob(_NOTE), *directory.glob(f"*/{_NOTE}"))
             notes = [msgspec.json.decode(file.read_bytes(), type=_Note) for file in files]
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             continue
         if any((note.repository, note.cell) != (repository, catalog.cell) for note in notes):
             continue

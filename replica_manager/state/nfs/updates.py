@@ -30,7 +30,7 @@ def describe_update(update: bytes) -> str:
             if kind != layout.REPLY or is_uncounted(key):
                 (deleted if value is None else written)[kind].append((number, rest, value or b""))
         return f"NFS: {_call(written, deleted)}" if written[layout.REPLY] else ""
-    except (ValueError, LookupError, struct.error):
+    except ValueError, LookupError, struct.error:
         return ""
 
 

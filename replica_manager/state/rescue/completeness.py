@@ -89,6 +89,6 @@ def is_past_the_logs(config: Config, cursor: int, parent: Path) -> bool:
             requests = [sequence for sequence, effect in log.effects if isinstance(effect, RequestAccepted)]
             if not log.cell.sequence or max(requests, default=log.first - 1) >= cursor:
                 return False
-    except (StorageError, LookupError, OSError):
+    except StorageError, LookupError, OSError:
         return False
     return True

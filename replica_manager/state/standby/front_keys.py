@@ -25,7 +25,7 @@ def require_gateway_key(primary: Config, standby: Config) -> None:
         return  # Its start compares the key with the image.
     try:
         own, other = configured_gateway(primary), configured_gateway(standby)
-    except (ImageUnknown, ImageNotApproved):
+    except ImageUnknown, ImageNotApproved:
         return  # A workstation need not have the image, and then does not manage the primary's gateway.
     if own and other and own.signing_key != other.signing_key:
         raise StandbyError(

@@ -30,7 +30,7 @@ class Host:
         self.quotes: list[tuple[int, Attestation]] = []
         """Each with the index of its entry."""
 
-    def plan(self) -> "Host":
+    def plan(self) -> Host:
         """Return a copy with a TPM of its own."""
         other = copy(self)
         other.tpm, other.entries, other.quotes = copy(self.tpm), list(self.entries), list(self.quotes)

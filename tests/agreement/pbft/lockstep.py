@@ -53,7 +53,7 @@ def vote_in(message: object) -> Vote | None:
 class Node:
     """One correct server: a replica, its disk, and an application that executes every slot at once."""
 
-    def __init__(self, cell: "Cell", own: int, signer: FakeSigner) -> None:
+    def __init__(self, cell: Cell, own: int, signer: FakeSigner) -> None:
         self.cell, self.own, self.signer, self.tpm = cell, own, signer, FakeTpm(own)
         self.storage = FakeStableStorage(is_synced=False)
         self.is_syncing = self.is_executing = self.is_quoting = True

@@ -39,7 +39,7 @@ def directory() -> Iterator[Path]:
     subprocess.run(["rm", "-rf", str(place)], check=True)
 
 
-def start(directory: Path, *more: str) -> "subprocess.Popen[str]":
+def start(directory: Path, *more: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-P", "-m", "replica_manager", *WORDS, "--directory", str(directory), *more]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}

@@ -37,7 +37,7 @@ class MadeBench:
         self._fails = fails
 
     @contextmanager
-    def open(self, stage: Stage) -> Iterator["MadeBench"]:
+    def open(self, stage: Stage) -> Iterator[MadeBench]:
         self.starts.append(stage)
         error = next(self.start_errors, None)
         if error is not None:

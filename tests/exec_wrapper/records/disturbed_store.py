@@ -118,7 +118,7 @@ class DisturbedStore:
         try:
             with fault(left):
                 result = call()
-        except (sqlite3.Error, OSError, Damage):
+        except sqlite3.Error, OSError, Damage:
             self.seen[fault.__name__ if is_fatal else "survived"] += 1
             left.append(self._files())
             if is_fatal:
@@ -207,7 +207,7 @@ class DisturbedStore:
             assert cursor_min <= table.head.cursor <= self._store.cursor()
             _, rows, quota = next(state for state in reversed(self._record) if state[0] <= table.head.cursor)
             assert (dict(table.scan(b"", None)), table.quota()) == (rows, quota)
-            assert table.total_bytes() == sum(map(row_bytes, rows, rows.values()))
+            assert table.total_bytes() == sum(map(row_bytes, rows, rows.values(), strict=False))
             list(check_table(table))
         shutil.rmtree(directory)
 

@@ -301,7 +301,7 @@ def run_until_power_cut(
             asked = state.cursor() - 1
             reported = state.sync_before(asked)
             durable = durable if is_cut.is_set() else reported
-        except (StoreError, OSError):
+        except StoreError, OSError:
             if count < 3:
                 raise
             power_cut.join()

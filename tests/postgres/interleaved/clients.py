@@ -194,7 +194,7 @@ class Twin:
         assert not answer.error, f"the history itself is wrong: {text} gives {answer.error}"
         return answer
 
-    def cancel(self, text: str, protocol: str = "simple", observer: "Twin | None" = None) -> None:
+    def cancel(self, text: str, protocol: str = "simple", observer: Twin | None = None) -> None:
         """Send a statement and cancel it. With an `observer`, wait until that session sees it waiting for a lock."""
         self.cell.send(text, protocol)
         if observer:

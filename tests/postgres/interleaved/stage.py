@@ -49,7 +49,7 @@ class Stage(ExitStack):
         super().__init__()
         self.subject, self._alone, self.schema, self.random, self.log = subject, alone, schema, chance, log
 
-    def play(self, episode: Callable[["Stage"], None], *, is_patient: bool) -> None:
+    def play(self, episode: Callable[[Stage], None], *, is_patient: bool) -> None:
         """Run an episode on fresh rows, and compare the rows that it leaves."""
         self.front = self.subject.patient if is_patient else self.subject.environment
         with self:

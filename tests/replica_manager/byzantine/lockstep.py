@@ -58,7 +58,7 @@ class Domain(FakeDomain):
 class Server:
     """One server: its core, its log and its domains."""
 
-    def __init__(self, cell: "Cell", number: int, settings: Settings) -> None:
+    def __init__(self, cell: Cell, number: int, settings: Settings) -> None:
         self.cell, self.id, self.settings = cell, number, settings
         self.signer, self.storage = FakeSigner(key_of(number)), FakeStableStorage()
         self.disks: dict[DomainId, FakeDisk] = {}

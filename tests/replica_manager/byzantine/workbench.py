@@ -142,7 +142,7 @@ class Workbench:
         self.journal.drop_through(slot)
         self.persist()
 
-    def skip_to(self, other: "Workbench") -> None:
+    def skip_to(self, other: Workbench) -> None:
         """Continue at the end of another server's log, without the slots in between."""
         self.agreement.history.skip_to(other.agreement.history.ledger.snapshot())
         self._number = other._number

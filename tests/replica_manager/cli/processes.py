@@ -24,7 +24,7 @@ isolation = "none"
 """
 
 
-def start(*words: str, **environment: str) -> "subprocess.Popen[str]":
+def start(*words: str, **environment: str) -> subprocess.Popen[str]:
     """Start `spare` with `words`, its outputs in pipes, as leader of a process group as a shell does."""
     return subprocess.Popen(
         [*SPARE, *words],
@@ -37,7 +37,7 @@ def start(*words: str, **environment: str) -> "subprocess.Popen[str]":
     )
 
 
-def finish(process: "subprocess.Popen[str]") -> tuple[int, str, str]:
+def finish(process: subprocess.Popen[str]) -> tuple[int, str, str]:
     """Wait for the end; return exit code and outputs."""
     out, err = process.communicate(timeout=TIMEOUT_S)
     return process.returncode, out, err

@@ -33,13 +33,13 @@ main()
 """
 
 
-def _start(script: str, *words: str, limit_s: float = 0.3, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
+def _start(script: str, *words: str, limit_s: float = 0.3, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[str]:
     """Run `script` as the body of a command, or else the command `words`."""
     command = [sys.executable, "-c", PROGRAM, str(limit_s), script, *(words or ["work"])]
     return subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def _read_until(process: "subprocess.Popen[str]", pattern: str) -> str:
+def _read_until(process: subprocess.Popen[str], pattern: str) -> str:
     """Read standard error until it matches `pattern`, and return what was read."""
     assert process.stderr is not None
     shown = ""

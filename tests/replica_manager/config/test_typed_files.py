@@ -195,7 +195,7 @@ def test_the_development_cell_starts_without_an_activated_environment() -> None:
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "spare.toml").write_text(DEVELOPMENT.replace('"try"', f'"try-{os.getpid()}"') + members)
 
-        def spare(*words: str) -> "subprocess.CompletedProcess[str]":
+        def spare(*words: str) -> subprocess.CompletedProcess[str]:
             command = [sys.executable, "-m", "replica_manager", "cell", *words]
             return subprocess.run(command, cwd=directory, env={"PATH": os.defpath}, capture_output=True, text=True)
 

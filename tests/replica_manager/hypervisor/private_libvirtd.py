@@ -73,7 +73,7 @@ def _prepare(directory: Path, capabilities: Path | None) -> None:
         (directory / "cache/qemu/capabilities" / known.name).write_bytes(known.read_bytes())
 
 
-def _wait_for(daemon: "subprocess.Popen[bytes]", socket: Path, output: Path) -> None:
+def _wait_for(daemon: subprocess.Popen[bytes], socket: Path, output: Path) -> None:
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while not is_listening(socket):
         assert daemon.poll() is None, f"libvirtd ended at its start: {output.read_text()}"

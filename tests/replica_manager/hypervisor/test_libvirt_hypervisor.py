@@ -407,7 +407,7 @@ def test_a_driver_that_is_not_there_is_named() -> None:
     asyncio.run(scenario())
 
 
-def _manager(directory: Path, action: str) -> "subprocess.Popen[str]":
+def _manager(directory: Path, action: str) -> subprocess.Popen[str]:
     command = [sys.executable, str(MANAGER), str(directory), action]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 

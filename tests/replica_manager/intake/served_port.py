@@ -86,7 +86,7 @@ class Served:
         """Listen."""
         self._server = await asyncio.get_running_loop().create_server(self.listener.connection, "127.0.0.1", 0)
 
-    async def connect(self) -> "Client":
+    async def connect(self) -> Client:
         """Return a connected client."""
         assert self._server is not None
         client = Client(*await asyncio.open_connection(*self._server.sockets[0].getsockname()[:2]))
@@ -156,7 +156,7 @@ class Client:
             await self.writer.wait_closed()
 
 
-def serve(
+def serve[ResultT](
     kind: Callable[..., HttpListener | FramedListener],
     scenario: Callable[[Served], Coroutine[Any, Any, ResultT]],
     answer: Answer = http_echo,

@@ -98,7 +98,7 @@ def test_the_proxy_holds_replies_and_moves_to_the_promoted_standby(cells: Cells)
     def requests() -> list[bytes]:
         return list({one.request.digest: None for _, one in primary.received if isinstance(one, Submit)})
 
-    async def held(position: int) -> "asyncio.Task[bytes]":
+    async def held(position: int) -> asyncio.Task[bytes]:
         task = asyncio.create_task(cells.get())
         await eventually(lambda: len(requests()) == position)
         last = requests()[-1]

@@ -57,7 +57,7 @@ class WebCell(LocalCell):
 
 
 @contextmanager
-def restarted_server(cell: "WebCell", server: int) -> Iterator[int]:
+def restarted_server(cell: WebCell, server: int) -> Iterator[int]:
     """Run a server that was killed again, as its unit would, until the end of the block; yield its process id."""
     words = spare_command("server", "run", "--id", str(server), "-c", str(cell.file))
     with (cell.file.parent / f"again-{server}.log").open("w") as output:
@@ -110,7 +110,7 @@ def web_cell(
 class Proxy:
     """A running `spare proxy`."""
 
-    def __init__(self, process: "subprocess.Popen[str]", address: Address, log: Path) -> None:
+    def __init__(self, process: subprocess.Popen[str], address: Address, log: Path) -> None:
         """Look at `process`, whose lines go to `log`."""
         self.process, self.address, self._log = process, address, log
 

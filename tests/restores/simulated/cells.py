@@ -94,7 +94,7 @@ class Cell:
     def takes_writes(self) -> bool:
         return self.agrees and self.files.role == "serving" and not self.files.note.is_retired
 
-    def may_reply(self, standby: "Cell") -> bool:
+    def may_reply(self, standby: Cell) -> bool:
         """Rules Y4 and Y10."""
         if not self.files.waits:
             return True

@@ -69,7 +69,7 @@ class Server(Process):
             self.items = list(items)
             if self.has_domain:
                 self._write_disk(UNSYNCED)
-        except (StorageError, OSError):
+        except StorageError, OSError:
             self.end(is_clean=False)
 
     def admit(self, method: str) -> bool:

@@ -20,7 +20,7 @@ NO_LINK = Link(0, "")
 
 
 class SimulatedSites:
-    def __init__(self, world: "SimulatedWorld", primary: Cell, standby: Cell) -> None:
+    def __init__(self, world: SimulatedWorld, primary: Cell, standby: Cell) -> None:
         self._world, self._primary, self._standby = world, primary, standby
         self.names, self.report, self._effect = (primary.name, standby.name), world.say, world.before_effect
 

@@ -66,7 +66,7 @@ class Supervisor(Process):
 
 
 @contextlib.contextmanager
-def staged_world(draw: random.Random, mode: str) -> Iterator["StagedWorld"]:
+def staged_world(draw: random.Random, mode: str) -> Iterator[StagedWorld]:
     with scratch_directory() as directory, pytest.MonkeyPatch.context() as patch:
         numbers = iter(range(100))
         patch.setattr(local_cell, "free_port", lambda: _port(next(numbers)))
@@ -121,7 +121,7 @@ class StagedWorld(LocalWorld):
             try:
                 config = Settings(Path(words[words.index("--config") + 1])).load(suits_every_mode=True)
                 return Server(config, int(words[words.index("--id") + 1]), words)
-            except (ControlError, StorageError, OSError):
+            except ControlError, StorageError, OSError:
                 (failed := Process()).end(is_clean=False)
                 return failed
 

@@ -19,7 +19,7 @@ FAILURE_SHARE = 0.04
 class SimulatedHosts:
     """A `Site`. It checks K8 and K9 itself; the loss of the state shows as a broken rule O1."""
 
-    def __init__(self, world: "SimulatedWorld", cell: Cell, draw: random.Random) -> None:
+    def __init__(self, world: SimulatedWorld, cell: Cell, draw: random.Random) -> None:
         self._world, self._cell, self._draw, self.report = world, cell, draw, world.say
         self.hosts, self._record = {server: f"h{server}" for server in range(4)}, Record()
         self._named = dict[int, bytes]()

@@ -33,7 +33,7 @@ class Options:
     """Whether all servers but one are lost at the end, and the operator lets that one continue."""
 
     @classmethod
-    def draw(cls, rng: random.Random, tolerated_faults: int | None = None, has_witnesses: bool = True) -> "Options":
+    def draw(cls, rng: random.Random, tolerated_faults: int | None = None, has_witnesses: bool = True) -> Options:
         """Draw all options; a quarter of the schedules has a perfect network."""
         is_lossy = rng.random() < 0.75
         return cls(

@@ -70,11 +70,11 @@ class World(Protocol):
         """Put `action` into the schedule."""
         ...
 
-    def transmit(self, process: "Process", output: Output) -> None:
+    def transmit(self, process: Process, output: Output) -> None:
         """Hand the messages of `output` to the network."""
         ...
 
-    def on_event(self, process: "Process", event: Event) -> None:
+    def on_event(self, process: Process, event: Event) -> None:
         """Handle an event of a core on which an operator or a shell acts."""
         ...
 

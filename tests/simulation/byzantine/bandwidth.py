@@ -20,7 +20,7 @@ QUEUE_US_MAX = 5_000_000
 class Bandwidth:
     """Each direction of a link carries one packet after the other."""
 
-    def __init__(self, cell: "Cell") -> None:
+    def __init__(self, cell: Cell) -> None:
         self._cell = cell
         self._free_us: dict[tuple[str, str], int] = {}
         self.copied_bytes: Counter[str] = Counter()

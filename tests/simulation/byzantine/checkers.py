@@ -49,7 +49,7 @@ def is_quorum(membership: Membership, keys: Iterable[bytes]) -> bool:
 class Votes:
     """Every statement that an honest server has signed and sent, in all its processes."""
 
-    def __init__(self, cell: "Cell") -> None:
+    def __init__(self, cell: Cell) -> None:
         self._cell = cell
         self._signed: dict[tuple[Any, ...], bytes] = {}
         self._entered: dict[tuple[bytes, int], int] = {}
@@ -105,7 +105,7 @@ def _is_leader(server: SimulatedServer, message: NewView) -> bool:
     return server.cell.order.memberships[message.epoch].leader(message.view) == server.id
 
 
-def check_blame(cell: "Cell", server: SimulatedServer, output: Output) -> None:
+def check_blame(cell: Cell, server: SimulatedServer, output: Output) -> None:
     """An honest server accuses only faulty servers, and a correct one never finds its own results wrong."""
     accused = [event.data["server"] for event in output.events if event.kind in _ACCUSATIONS]
     accused += [server.id for event in output.events if event.kind in _CONFESSIONS]
@@ -120,7 +120,7 @@ def check_blame(cell: "Cell", server: SimulatedServer, output: Output) -> None:
 # -- clients -----------------------------------------------------------------------------------------------------
 
 
-def check_outcome(cell: "Cell", call: Call) -> None:
+def check_outcome(cell: Cell, call: Call) -> None:
     """The outcome of an ordered call is the one that the order implies."""
     effect = cell.order.effects.get(call.payload)
     if call.outcome is Outcome.REPLY_LOST:
@@ -137,7 +137,7 @@ def check_outcome(cell: "Cell", call: Call) -> None:
         require(has_cause, "a reply is lost only with a process, a domain or a full cache", call)
 
 
-def check_calls(cell: "Cell", calls: list[Call]) -> None:
+def check_calls(cell: Cell, calls: list[Call]) -> None:
     """Each outcome is the one that the order implies, and the history is linearizable without regard to the order."""
     effects, history = cell.order.effects, []
     for call in calls:
@@ -162,7 +162,7 @@ def check_calls(cell: "Cell", calls: list[Call]) -> None:
 # -- liveness ----------------------------------------------------------------------------------------------------
 
 
-def lag_of(cell: "Cell", server: SimulatedServer) -> str:
+def lag_of(cell: Cell, server: SimulatedServer) -> str:
     """Return how a correct member of the last epoch has not caught up, or an empty string."""
     order, context = cell.order, server.context
     slot, membership = len(order.batches), order.memberships[-1]
@@ -185,14 +185,14 @@ def lag_of(cell: "Cell", server: SimulatedServer) -> str:
 # -- memory ------------------------------------------------------------------------------------------------------
 
 
-def check_memory(cell: "Cell", server: SimulatedServer) -> None:
+def check_memory(cell: Cell, server: SimulatedServer) -> None:
     """No collection in a core grows with what a peer merely claims. A flood has more messages than the bound."""
     bound = memory_bound(cell)
     for path, size in _collections(server.core, "core", set()):
         require(size <= bound, "bounded memory", f"{server.address}: {path} has {size} items, more than {bound}")
 
 
-def memory_bound(cell: "Cell") -> int:
+def memory_bound(cell: Cell) -> int:
     """Return how many items any collection may have: a fixed limit, and one for everything that was ordered."""
     order = cell.order
     return (

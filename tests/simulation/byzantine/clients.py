@@ -42,7 +42,7 @@ class Call:
 class SimulatedClient:
     """A correct client, or the operator."""
 
-    def __init__(self, cell: "Cell", name: str) -> None:
+    def __init__(self, cell: Cell, name: str) -> None:
         self._cell, self._world, self.address = cell, cell.world, name
         signatures = Signatures(FakeSigner(key_of(name)))
         self.settings = settings = VotingSettings(
@@ -154,7 +154,7 @@ class FaultyClient:
 
     address = FAULTY_CLIENT
 
-    def __init__(self, cell: "Cell", first_count: int = 0) -> None:
+    def __init__(self, cell: Cell, first_count: int = 0) -> None:
         self._cell, self._draw = cell, cell.world.random
         self._signatures = Signatures(FakeSigner(key_of(FAULTY_CLIENT)))
         self._count = first_count

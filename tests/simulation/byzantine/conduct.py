@@ -22,7 +22,7 @@ _NEW_BURSTS = ("restart", "view change", "skipped slots", "handover")
 class Conduct:
     """Watches one process of a correct server."""
 
-    def __init__(self, server: "SimulatedServer") -> None:
+    def __init__(self, server: SimulatedServer) -> None:
         self._server, self._core, self._context, self._world = server, server.core, server.context, server.world
         self._asked_ms = self._world.now_ms
         """When it last fetched slots, or was not behind."""
@@ -121,7 +121,7 @@ class Conduct:
             require(is_patient, "a leader that serves no request of a session is suspected", self._server.address)
 
 
-def check_waste(cell: "Cell") -> None:
+def check_waste(cell: Cell) -> None:
     """No server gets useless commands ordered faster than its rests allow. Settlements are not judged."""
     if cell.options.is_best_effort:
         return

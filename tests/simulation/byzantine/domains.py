@@ -52,7 +52,7 @@ class Domains:
 
     service_type = FakeDomain
 
-    def __init__(self, server: "SimulatedServer") -> None:
+    def __init__(self, server: SimulatedServer) -> None:
         self._server, self._cell, self._draw = server, server.cell, server.cell.world.random
         self.disks: dict[DomainId, FakeDisk] = {}
         self.running: dict[DomainId, Running] = {}

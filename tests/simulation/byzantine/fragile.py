@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class Fragile:
     """Which domains die of which operation, and what correct servers have made of it."""
 
-    def __init__(self, cell: "Cell") -> None:
+    def __init__(self, cell: Cell) -> None:
         self._cell = cell
         self.deaths: dict[bytes, dict[str, int]] = {}
         """By payload and address: how many more domains die of it."""
@@ -31,7 +31,7 @@ class Fragile:
             self._cell.note("death of some domains")
         return bool(deaths) or payload.startswith(LETHAL)
 
-    def observe(self, server: "SimulatedServer", output: Output) -> None:
+    def observe(self, server: SimulatedServer, output: Output) -> None:
         """Check the output of a correct server in a strict cell."""
         order = self._cell.order
         # The journal counts, not the event: a server that loses power after it has stored a skip reports none.
@@ -58,17 +58,17 @@ class Fragile:
         payloads = enumerate([one.payload for one in self._cell.order.operations], 1)
         return [number for number, one in payloads if one in self.deaths or one.startswith(LETHAL)]
 
-    def is_bound(self, server: "SimulatedServer", payload: bytes) -> bool:
+    def is_bound(self, server: SimulatedServer, payload: bytes) -> bool:
         """Return whether a server has executed an operation, or has promised never to do so."""
         operations, executed = self._cell.order.operations, server.core.status().executed_sequence
         sequences = [one for one in self.sequences if operations[one - 1].payload == payload]
         return any(one <= executed or one in server.core.context.journal.barred for one in sequences)
 
-    def is_promised_by_all(self, servers: list["SimulatedServer"], sequence: int) -> bool:
+    def is_promised_by_all(self, servers: list[SimulatedServer], sequence: int) -> bool:
         """Return whether none of these servers can ever execute the operation."""
         return all(sequence in server.core.context.journal.barred for server in servers)
 
-    def is_split(self, servers: list["SimulatedServer"]) -> bool:
+    def is_split(self, servers: list[SimulatedServer]) -> bool:
         """Return whether the cell may stop, because an operation can be neither skipped nor executed by enough servers.
 
         That needs a promise, and so the death of more than `f` domains.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class Intruder:
     """The intruder, and the operator's repairs."""
 
-    def __init__(self, cell: "Cell", operator: Operator) -> None:
+    def __init__(self, cell: Cell, operator: Operator) -> None:
         self._cell, self._draw, self._operator = cell, cell.world.random, operator
         self._loot = FakeSigner()
         self._host: SimulatedServer | None = None

@@ -25,7 +25,7 @@ PREFIXES = (*READING, b"set a ", LETHAL)
 """Some of the operations that the service offers to read write, and some kill the domain."""
 
 
-def as_read(call: "Call") -> Operation:
+def as_read(call: Call) -> Operation:
     """Return an operation that was answered without ordering, as the deterministic read to which it amounts."""
     require(call.payload.startswith(READING), "a write is ordered", call)
     reply = call.reply.rpartition(b"|")[0] if call.payload.startswith((b"coin ", b"noise ")) else call.reply
@@ -35,7 +35,7 @@ def as_read(call: "Call") -> Operation:
 class ReadWatch:
     """Sees the messages about reads, across the restarts of the servers."""
 
-    def __init__(self, cell: "Cell") -> None:
+    def __init__(self, cell: Cell) -> None:
         self._cell = cell
         self._submitted: set[bytes] = set()
         self._committed: dict[tuple[str, int], int] = {}
@@ -48,11 +48,11 @@ class ReadWatch:
         if isinstance(message, Submit):
             self._submitted.update(message.request.operations)
 
-    def is_unordered(self, call: "Call") -> bool:
+    def is_unordered(self, call: Call) -> bool:
         """Return whether an operation has a reply, although it was in no request."""
         return call.outcome is Outcome.ANSWERED and call.payload not in self._submitted
 
-    def intercepts(self, server: "SimulatedServer", client: str, message: Any) -> bool:
+    def intercepts(self, server: SimulatedServer, client: str, message: Any) -> bool:
         """Note a client's message to a server. Return whether the adversary has answered it."""
         if not isinstance(message, Reads):
             return False
@@ -77,7 +77,7 @@ class ReadWatch:
         sender.later(COMMIT_DELAY_US, lambda: cell.network.send(sender.address, address, late))
         return [message for message in messages if not isinstance(message, Commit)]
 
-    def observe(self, server: "SimulatedServer", output: Output) -> None:
+    def observe(self, server: SimulatedServer, output: Output) -> None:
         """Check the output of a correct server."""
         for _, vote in output.sends:
             if isinstance(vote, Commit):
@@ -87,7 +87,7 @@ class ReadWatch:
             if isinstance(reply, ReadResults):
                 self._check(server, reply)
 
-    def _check(self, server: "SimulatedServer", reply: ReadResults) -> None:
+    def _check(self, server: SimulatedServer, reply: ReadResults) -> None:
         order, where = self._cell.order, f"{server.address} at {reply.sequence}"
         slot, has_ended = self._arrivals[server.address, reply.random]
         require(not has_ended, "no read in an epoch that has ended", where)

@@ -38,7 +38,7 @@ class SimulatedServer:
     trust: Trust | None = None
     """The handovers that host recovery has put into its key directory."""
 
-    def __init__(self, cell: "Cell", own: int, address: str, key: bytes, *, is_founder: bool) -> None:
+    def __init__(self, cell: Cell, own: int, address: str, key: bytes, *, is_founder: bool) -> None:
         self.cell, self.world, self.id, self.address = cell, cell.world, own, address
         self.signer, self._is_founder = FakeSigner(key), is_founder
         self.storage, self.domains = FakeStableStorage(is_synced=False), cell.domains_type(self)
@@ -119,7 +119,7 @@ class SimulatedServer:
         """The key that this server proves on its links."""
         self.cell.on_links_changed()
 
-    def accepts(self, peer: "SimulatedServer") -> bool:
+    def accepts(self, peer: SimulatedServer) -> bool:
         """Return whether a peer's link proof fits this server's membership."""
         return self.membership.server_keys.get(peer.id) == peer.key
 
@@ -143,7 +143,7 @@ class SimulatedServer:
             self._receive_from_peer(peer, messages)
         self.touch()
 
-    def _receive_from_peer(self, peer: "SimulatedServer", messages: list[Any]) -> None:
+    def _receive_from_peer(self, peer: SimulatedServer, messages: list[Any]) -> None:
         """A link serves only for handovers until both proofs fit. A faulty peer does not insist on that."""
         is_proven, now_ms = self.accepts(peer) and (peer.accepts(self) or not peer.is_honest), self.world.now_ms
         if not is_proven and (missing := self.context.epochs.handovers[peer.membership.epoch :]):

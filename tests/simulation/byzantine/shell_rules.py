@@ -37,7 +37,7 @@ class ImportMark:
             self._is_marked = False
 
 
-def is_locked_out(server: "SimulatedServer", peer: "SimulatedServer") -> bool:
+def is_locked_out(server: SimulatedServer, peer: SimulatedServer) -> bool:
     """Return whether `server` closes the link of a peer whose certificate a thief keeps shut out."""
     if peer.id not in server.cell.stolen_certificates:
         return False

@@ -100,7 +100,7 @@ def describe(message: object) -> str:
     )
 
 
-def of_event(cell: "Cell", server: int, event: NamedEvent) -> str:
+def of_event(cell: Cell, server: int, event: NamedEvent) -> str:
     """Return the situation that a server's event shows, or an empty string."""
     if event.kind == "passive_set_changed":
         return "switch" if not event.data["passive"] else "return" if cell.situations["switch"] else ""

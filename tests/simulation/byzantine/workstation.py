@@ -30,7 +30,7 @@ SLOW_PART_S = 25.0
 class Workstation:
     """One machine of the operator."""
 
-    def __init__(self, cell: "Cell", members: list[SimulatedServer]) -> None:
+    def __init__(self, cell: Cell, members: list[SimulatedServer]) -> None:
         self._cell, self._draw, self._memberships = cell, cell.world.random, cell.order.memberships
         draw, self._current = self._draw, cell.order.memberships[-1]
         ids = sorted(self._current.weights, key=lambda one: (one in [member.id for member in members], draw.random()))

@@ -190,7 +190,7 @@ def check_client_history(history: History, model: Model | None = None) -> None:
     require(verdict.is_proven, "client history", verdict.explain())
 
 
-def check_cell_states(servers: "Iterable[SimulatedServer]") -> None:
+def check_cell_states(servers: Iterable[SimulatedServer]) -> None:
     """Servers that applied the same entries have the same cell state, down to every client."""
     seen: dict[int, bytes] = {}
     for server in servers:

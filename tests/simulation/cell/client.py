@@ -22,7 +22,7 @@ class SimulatedClient:
     """One client with `count` requests to send, one after another; a `ReplySink`."""
 
     def __init__(
-        self, world: World, servers: "list[SimulatedServer]", history: History, name: str, count: int, think_us: int
+        self, world: World, servers: list[SimulatedServer], history: History, name: str, count: int, think_us: int
     ) -> None:
         """Start soon."""
         self._world = world
@@ -56,7 +56,7 @@ class SimulatedClient:
         """Whether it will send another request."""
         return self._left > 0 and self._client is not None
 
-    def _server(self) -> "SimulatedServer":
+    def _server(self) -> SimulatedServer:
         up = [server for server in self._servers if server.is_serving] or self._servers
         if self._reads is None or self._last_server not in up or self._world.random.random() < MOVE_CHANCE:
             self._last_server = self._world.random.choice(up)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 
-def check_copies_remain(server: "SimulatedServer", deleted: DomainId) -> None:
+def check_copies_remain(server: SimulatedServer, deleted: DomainId) -> None:
     """After the disk of a domain that has served is deleted, the state is still on some other disk.
 
     Looks at the disks themselves, on all servers, and at nothing that a manager believes.
@@ -29,7 +29,7 @@ def _gets_a_role(kind: str, data: dict[str, object]) -> bool:
     return kind == "role_changed" and data["role"] in (Role.ACTIVE.value, Role.PASSIVE.value)
 
 
-def check_acknowledged(servers: "Iterable[SimulatedServer]", history: History, model: Model) -> None:
+def check_acknowledged(servers: Iterable[SimulatedServer], history: History, model: Model) -> None:
     """Every write that a client was told of is in the state of a correct domain that serves."""
     answered = [(one.client, one.number) for one in history.operations if one.replied_us >= 0 and not one.unordered]
     require(model.skipped_requests.isdisjoint(answered), "acknowledged writes are there", "one was skipped")

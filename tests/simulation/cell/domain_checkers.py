@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 
-def _correct(servers: "Iterable[SimulatedServer]", history: History) -> "Iterator[tuple[SimulatedServer, FakeDomain]]":
+def _correct(servers: Iterable[SimulatedServer], history: History) -> Iterator[tuple[SimulatedServer, FakeDomain]]:
     """Yield every correct domain with its server."""
     for server in servers:
         for name, domain in server.domains.items():
@@ -28,7 +28,7 @@ def _correct(servers: "Iterable[SimulatedServer]", history: History) -> "Iterato
                 yield server, domain
 
 
-def check_domains(servers: "Iterable[SimulatedServer]", history: History, model: Model) -> None:
+def check_domains(servers: Iterable[SimulatedServer], history: History, model: Model) -> None:
     """The state of every correct domain is the fold of the stable updates before its cursor."""
     for server, domain in _correct(servers, history):
         feed = server.core.feeds.get(DomainId(domain.name))
@@ -40,7 +40,7 @@ def check_domains(servers: "Iterable[SimulatedServer]", history: History, model:
             require(rows == model.rows_before(cursor), "state", f"{domain.name} at {cursor}")
 
 
-def check_only_updates(servers: "Iterable[SimulatedServer]", history: History) -> None:
+def check_only_updates(servers: Iterable[SimulatedServer], history: History) -> None:
     """A domain that was always passive executed nothing."""
     for server, domain in _correct(servers, history):
         record = server.core.cell.domains.get(DomainId(domain.name))
@@ -48,7 +48,7 @@ def check_only_updates(servers: "Iterable[SimulatedServer]", history: History) -
             require(not domain.executed, "passive domains execute nothing", domain.name)
 
 
-def check_points(servers: "Iterable[SimulatedServer]", history: History) -> None:
+def check_points(servers: Iterable[SimulatedServer], history: History) -> None:
     """All correct domains had the same state at every checkpoint."""
     for server in servers:
         for point in range(1, server.core.cell.sequence + 1):
@@ -75,7 +75,7 @@ def check_no_accusation(history: History) -> None:
         require(is_allowed, "no conviction of a correct domain", f"server {server}: {kind} {data}")
 
 
-def check_retirement(servers: "Iterable[SimulatedServer]", history: History) -> None:
+def check_retirement(servers: Iterable[SimulatedServer], history: History) -> None:
     """Whoever was caught in a lie does not serve any more."""
     caught = set()
     for _, kind, data in history.core_events:
@@ -153,7 +153,7 @@ def check_log_is_kept(feeds: Iterable[Feed], through: int) -> None:
             require(feed.cursor > through, "the log is kept for fresh domains", evidence)
 
 
-def check_can_go_on(servers: "Iterable[SimulatedServer]", history: History) -> None:
+def check_can_go_on(servers: Iterable[SimulatedServer], history: History) -> None:
     """The invariant that makes the cell live: each correct domain of a live server has voted on an open number, or can
     still execute it, or its server has the number stable.
 
@@ -174,7 +174,7 @@ def check_can_go_on(servers: "Iterable[SimulatedServer]", history: History) -> N
                 require(can_go_on, "every domain can go on", f"{feed.domain} at {record.sequence}")
 
 
-def present_voters(server: "SimulatedServer") -> list[DomainRecord]:
+def present_voters(server: SimulatedServer) -> list[DomainRecord]:
     """Return the domains that can vote, as one server knows them."""
     cell = server.core.cell
     return [*cell.domains_in(Role.ACTIVE), *cell.domains_in(Role.PASSIVE)]

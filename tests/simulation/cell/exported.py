@@ -17,7 +17,7 @@ WRITE_US = (100, 20_000)
 class ExportedFile:
     """Of one process; it ends with it."""
 
-    def __init__(self, server: "SimulatedServer") -> None:
+    def __init__(self, server: SimulatedServer) -> None:
         """Nothing is written."""
         self._server = server
         self._file = FakeDomain("file")

@@ -55,7 +55,7 @@ ROWS_PER_PART = 2
 class HostedDomains:
     """What outlives the manager's process: disks, and for a while the domains themselves."""
 
-    def __init__(self, server: "SimulatedServer", power_us_max: int) -> None:
+    def __init__(self, server: SimulatedServer, power_us_max: int) -> None:
         """Host nothing."""
         self._server = server
         self._power_us_max = power_us_max

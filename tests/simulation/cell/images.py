@@ -58,7 +58,7 @@ ARBITER_US = 700_000
 class ImageDefect(Misbehaviour):
     """Is wrong about one key, exactly like every other domain on its image."""
 
-    def __init__(self, server: "SimulatedServer", domain: DomainId) -> None:
+    def __init__(self, server: SimulatedServer, domain: DomainId) -> None:
         """The domain counts as correct until the defect shows."""
         super().__init__(server.world.random)
         self._server, self._domain = server, domain
@@ -81,7 +81,7 @@ class ImageDefect(Misbehaviour):
 class Arbiter:
     """The operator who ends a tie between images, by finding out which one is wrong."""
 
-    def __init__(self, world: World, history: "History", servers: "Sequence[SimulatedServer]") -> None:
+    def __init__(self, world: World, history: History, servers: Sequence[SimulatedServer]) -> None:
         """Watch the alarms."""
         self._world, self._history, self._servers = world, history, servers
         self._read_count = 0
@@ -104,12 +104,12 @@ class Arbiter:
         self._world.after(ARBITER_US, self._look)
 
 
-def has_tie(history: "History") -> bool:
+def has_tie(history: History) -> bool:
     """Whether the operator was told that images differ."""
     return any(kind == "images_differ" or data.get("cause") == "images" for _, kind, data in history.core_events)
 
 
-def check_ties(history: "History", options: Options) -> None:
+def check_ties(history: History, options: Options) -> None:
     """A tie needs a fault. Three images mask a defect, and a layout of images masks a single faulty domain."""
     failed = [operation for operation in history.operations if operation.failure is not None]
     require(not failed or options.is_best_effort or has_tie(history), "an error comes with an alarm", failed[:1])
@@ -135,7 +135,7 @@ def newest_format(image: str) -> int:
 class ImageOperator:
     """Rolls images out, each newer than all before."""
 
-    def __init__(self, world: World, budget: "Budget", servers: "Sequence[SimulatedServer]") -> None:
+    def __init__(self, world: World, budget: Budget, servers: Sequence[SimulatedServer]) -> None:
         """Nothing but the first image is there."""
         self._world = world
         self._budget = budget
@@ -173,13 +173,13 @@ class ImageOperator:
         return True
 
     @staticmethod
-    def _halt(server: "SimulatedServer") -> None:
+    def _halt(server: SimulatedServer) -> None:
         if server.is_serving:
             server.core.halt_roll_out("the operator has doubts")
             server.touch()
 
 
-def check_alone(booting: "SimulatedServer") -> None:
+def check_alone(booting: SimulatedServer) -> None:
     """One domain alone runs an image that has proven nothing: `f+1` equal bugs would be a majority.
 
     Whoever boots one has read of every server that left before.  One of these may run on, unfenced, without knowing it;
@@ -188,7 +188,7 @@ def check_alone(booting: "SimulatedServer") -> None:
     """
     own = booting.core.cell
 
-    def has_read_departure(cell: "CellState") -> bool:
+    def has_read_departure(cell: CellState) -> bool:
         return cell.sequence > own.sequence and own.is_live(booting.number) and not cell.is_live(booting.number)
 
     others = [one for one in booting.peers if own.is_live(one.number) and not has_read_departure(one.core.cell)]
@@ -197,7 +197,7 @@ def check_alone(booting: "SimulatedServer") -> None:
     require(len(bad) <= 1, "an unproven image runs once", bad)
 
 
-def check_images(servers: "Sequence[SimulatedServer]", history: "History") -> None:
+def check_images(servers: Sequence[SimulatedServer], history: History) -> None:
     """In the end every domain is on the image of its server, and none on a bad one."""
     for server in servers:
         cell = server.core.cell
@@ -216,7 +216,7 @@ def check_images(servers: "Sequence[SimulatedServer]", history: "History") -> No
         require(len(pair) < 2 or cell.roll_outs.current is not None or own == set(pair), "diversity is kept", own)
 
 
-def runs_bad_image(servers: "Sequence[SimulatedServer]", image: str) -> bool:
+def runs_bad_image(servers: Sequence[SimulatedServer], image: str) -> bool:
     """Whether a domain that is not retired runs it, as far as anybody knows."""
     return any(
         record.image == image and record.role is not Role.RETIRED
@@ -232,7 +232,7 @@ def first_images(domains: Sequence[DomainId], options: Options) -> dict[DomainId
     return dict.fromkeys(domains, FIRST_IMAGE) if options.has_images else {}
 
 
-def configured_image(server: "SimulatedServer") -> str:
+def configured_image(server: SimulatedServer) -> str:
     """Return what a fresh domain boots while the cell has recorded no image: that of the free storage directory."""
     running = [server.hosted.images[domain] for domain in server.hosted.running]
     return min(server.options.layout[server.number], key=running.count) if server.options.layout else ""

@@ -23,7 +23,7 @@ class Before(NamedTuple):
     has_revivable: bool
 
     @classmethod
-    def of(cls, cell: CellState) -> "Before":
+    def of(cls, cell: CellState) -> Before:
         return cls(cell.version, cell.stable_all, cell.durable_all, bool(cell.revival.ended))
 
 

@@ -31,7 +31,7 @@ SECONDS_TO_EARN_ONE = 4
 class SimulatedMaintenance:
     """The maintenance of one process of a server. It implements `Run`."""
 
-    def __init__(self, server: "SimulatedServer", stopped_ms: int | None) -> None:
+    def __init__(self, server: SimulatedServer, stopped_ms: int | None) -> None:
         """`stopped_ms` is when the previous process exited after a planned stop; None if it ended in another way."""
         self._server, self._world, self._limit_ms = server, server.world, server.options.maintenance_ms
         ago_ms = None if stopped_ms is None else self._world.now_ms - stopped_ms

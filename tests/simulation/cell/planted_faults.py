@@ -119,7 +119,7 @@ class HopesForSurvivors(FaultHandling):
         return record.deadly_at > 0 and not record.votes
 
 
-def hold_nothing(server: "SimulatedServer") -> None:
+def hold_nothing(server: SimulatedServer) -> None:
     """Neither what more domains than the bound allows have died of, nor what nobody can survive any more."""
     in_cell("poison", HoldsNothing)(server)
     in_part("faults", HopesForSurvivors)(server)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 
-def frontier(server: "SimulatedServer") -> int:
+def frontier(server: SimulatedServer) -> int:
     """Return the position that a server names for a batch of reads."""
     assert isinstance(server.agreement, Node)
     position, reads, draw = server.agreement.accepted_sequence, server.options.reads, server.world.random
@@ -32,7 +32,7 @@ def frontier(server: "SimulatedServer") -> int:
     return position
 
 
-def deliver_reply(server: "SimulatedServer", reply: ClientReply) -> None:
+def deliver_reply(server: SimulatedServer, reply: ClientReply) -> None:
     """Pass a reply to its client. It ends an unordered read if the server's client table lacks its number."""
     sink, client, number, outcome, data = reply
     core, history = server.core, server.history

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 
-def unrest(server: "SimulatedServer", options: Options) -> str | None:
+def unrest(server: SimulatedServer, options: Options) -> str | None:
     """Return what a server still has to do or to drop once nothing goes wrong any more; None: nothing.
 
     Everything is stable everywhere, whatever became of a server's own domains; every checkpoint has ended; nothing is
@@ -114,7 +114,7 @@ def missing_redundancy(core: ManagerCore) -> str | None:
     return None if step is None else f"{step} is still to be done"
 
 
-def check_rest(servers: "Sequence[SimulatedServer]", lost: Container[int], options: Options) -> None:
+def check_rest(servers: Sequence[SimulatedServer], lost: Container[int], options: Options) -> None:
     """Every server that did not crash for good is in the cell, and comes to rest."""
     for server in servers:
         if server.number not in lost:

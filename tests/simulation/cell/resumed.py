@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.simulation.cell.server import SimulatedServer
 
 
-def note_resumed(server: "SimulatedServer") -> None:
+def note_resumed(server: SimulatedServer) -> None:
     """Record the disks with which a server has just joined. Later writes could hide that one was wrong."""
     history = server.history
     for record in copies(server.core.cell):

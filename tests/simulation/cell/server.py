@@ -84,7 +84,7 @@ class SimulatedServer(SimulatedMember):
         members: list[Identity],
         options: Options,
         history: History,
-        plant: "Callable[[SimulatedServer], None] | None" = None,
+        plant: Callable[[SimulatedServer], None] | None = None,
     ) -> None:
         """Start in a new cell."""
         super().__init__(world, network, MemberId.server(number))
@@ -189,7 +189,7 @@ class SimulatedServer(SimulatedMember):
         fresh = Identity(self.own, max(self.wall_us, self._former_incarnation + 1))
         return Node.without_state(fresh, settings, self._members, draw, now_ms, self._admit)
 
-    def _connect(self, peer: "SimulatedServer") -> None:
+    def _connect(self, peer: SimulatedServer) -> None:
         if peer is not self and peer.is_up and not self.network.is_cut(self.own, peer.own):
             peer.notice(partial(peer.core.on_peer_down, self.number))
             peer.on_link_new(self.own)
@@ -221,7 +221,7 @@ class SimulatedServer(SimulatedMember):
             if peer is not self and peer.is_up:
                 peer.later(self.world.random.randrange(*NOTICE_US), partial(peer.on_link_lost, self, life))
 
-    def on_link_lost(self, peer: "SimulatedServer", life: int) -> None:
+    def on_link_lost(self, peer: SimulatedServer, life: int) -> None:
         """A connection to a peer has ended, and there is no new one."""
         if peer.life == life or not peer.is_up:
             self.notice(partial(self.core.on_member_version, peer.own, None))

@@ -98,7 +98,7 @@ def _result(rows: dict[bytes, bytes], request: RequestAccepted, payload: bytes, 
 
 
 def check_best_effort(
-    servers: "Iterable[SimulatedServer]", history: History, model: SettledModel, options: Options
+    servers: Iterable[SimulatedServer], history: History, model: SettledModel, options: Options
 ) -> None:
     """Apply every checker of this module."""
     _check_failures(history, model)
@@ -125,7 +125,7 @@ def _check_deterministic_requests(history: History, model: SettledModel) -> None
             require(set(data["dissenters"]) <= history.faulty.keys(), "correct domains agree", data)
 
 
-def _check_disks(servers: "Iterable[SimulatedServer]", history: History, model: SettledModel) -> None:
+def _check_disks(servers: Iterable[SimulatedServer], history: History, model: SettledModel) -> None:
     """What a correct domain would come back with is settled."""
     for server in servers:
         for name, disk in server.hosted.disks.items():

@@ -43,7 +43,7 @@ class Absence(Run):
         self.wait(self._is_finished)
         self.clients[0].send(payload)
 
-    def cut_power(self, number: int = 1) -> "Absence":
+    def cut_power(self, number: int = 1) -> Absence:
         self.servers[number].lose_power()
         self.wait(lambda: not self.servers[1 - number].core.cell.is_live(number))
         return self

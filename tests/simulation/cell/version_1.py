@@ -27,7 +27,7 @@ def believes_any_cursor(core: ManagerCore) -> bool:
     return core.cell.version == 1 and core.parts.membership.is_coming_back
 
 
-def has_missed_a_roll_out(core: ManagerCore, history: "History", domain: DomainId) -> bool:
+def has_missed_a_roll_out(core: ManagerCore, history: History, domain: DomainId) -> bool:
     """Whether a roll-out at version 1 ended while this domain was being booted or filled."""
     if core.cell.version != 1:
         return False

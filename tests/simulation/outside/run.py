@@ -71,7 +71,7 @@ def _may_hold(send: core.Send) -> bool:
 class _Gateway:
     """One life of a gateway process. A paused one handles its inputs late, and a dead one never."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.is_alive, self.is_stopped = True, False
         self.paused_until_ms = 0
         self.clients: set[str] = set()

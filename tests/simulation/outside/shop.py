@@ -78,7 +78,7 @@ def execute(
     context: RequestContext,
     cache: dict[str, str],
     quirk: str = "",
-    daemon: "Daemon | None" = None,
+    daemon: Daemon | None = None,
 ) -> Result:
     """Execute one ordered request. `cache` is the memory of the replica's worker."""
     life = rules.read_life(state.records, DAEMON)

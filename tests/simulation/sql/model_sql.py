@@ -104,7 +104,7 @@ class Transaction:
             state = state | {name: state[name] + value if name in _GROWING else value}
         return state
 
-    def after(self, step: list[tuple[bytes, bytes]], place: Place) -> tuple["Transaction", Reply]:
+    def after(self, step: list[tuple[bytes, bytes]], place: Place) -> tuple[Transaction, Reply]:
         """Raises `Refusal`."""
         return (changed := copy.copy(self)), changed._run(step, place)
 

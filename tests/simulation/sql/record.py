@@ -28,8 +28,8 @@ class Call:
     """One statement. All times of a record are distinct."""
 
     statement: Statement
-    transaction: "Transaction"
-    earlier: list["Call"]
+    transaction: Transaction
+    earlier: list[Call]
     """The calls of its transaction that were in effect when it was sent."""
     sent_s: float
     answered_s: float = math.inf
@@ -50,7 +50,7 @@ class Call:
 
 @dataclass(eq=False)
 class Transaction:
-    session: "Session"
+    session: Session
     mode: str
     calls: list[Call] = field(default_factory=list)
     kept: list[Call] = field(default_factory=list)

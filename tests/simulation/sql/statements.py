@@ -92,7 +92,7 @@ class Lock(NamedTuple):
     mode: str
     is_explicit: bool = False
 
-    def conflicts_with(self, other: "Lock") -> bool:
+    def conflicts_with(self, other: Lock) -> bool:
         return self.name == other.name and TABLE_MODES[self.mode][list(TABLE_MODES).index(other.mode)] == "x"
 
 

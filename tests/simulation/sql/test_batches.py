@@ -24,7 +24,7 @@ def sleep(ms: int) -> str:
 class Clients(ModelCell):
     """A cell with eight clients, which records its requests."""
 
-    async def connect(self) -> "Clients":
+    async def connect(self) -> Clients:
         database, self.requests, self.delays_s = Database(self, b"key", 2), [], [TICK_S, TICK_S, 2 * TICK_S]
         self.connections = [await Connection.open(database) for _ in range(8)]
         return self
@@ -41,7 +41,7 @@ class Clients(ModelCell):
                 assert not (await connection.ask(text)).error
 
         self.requests = []
-        await asyncio.gather(*map(repeat, self.connections, texts))
+        await asyncio.gather(*map(repeat, self.connections, texts, strict=False))
         return self.requests
 
     def close(self) -> None:

@@ -69,7 +69,7 @@ class Connection:
         self.serving.add_done_callback(asyncio.Task.result)
 
     @classmethod
-    async def open(cls, database: Database) -> "Connection":
+    async def open(cls, database: Database) -> Connection:
         while (await (connection := cls(database))._answer).error:
             pass
         return connection

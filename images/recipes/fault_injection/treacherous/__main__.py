@@ -9,9 +9,9 @@ import importlib
 import logging
 import os
 import sys
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Callable, List, Optional, Sequence
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.host_link import HostLink
@@ -28,7 +28,7 @@ Serve = Callable[[ServiceAdapter, str, str], int]
 """Takes the adapter, the link and the image name; returns the exit code when the adapter fails."""
 
 
-def main(arguments: Optional[Sequence[str]] = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run until the service fails; return the exit code."""
     options = _parser().parse_args(arguments)
     serve = partial(run, domain=options.domain, orders=OrderFile(options.orders_file))
@@ -47,7 +47,7 @@ def run(adapter: ServiceAdapter, link_spec: str, image: str, domain: str, orders
     return HostLink(faulty, FaultyLink(open_link(link_spec), injector), image).serve()
 
 
-def wrapper_main(arguments: List[str], serve: Serve) -> int:
+def wrapper_main(arguments: list[str], serve: Serve) -> int:
     """Run with the command line of `exec_wrapper`."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     parser = argparse.ArgumentParser(prog="treacherous … exec_wrapper")
@@ -59,7 +59,7 @@ def wrapper_main(arguments: List[str], serve: Serve) -> int:
     try:
         return serve(load_adapter(options.adapter, options.arguments), options.link, options.image)
     except UsageError as error:
-        sys.stderr.write("treacherous: %s\n" % error)
+        sys.stderr.write(f"treacherous: {error}\n")
         return USAGE_EXIT_CODE
 
 

@@ -4,7 +4,7 @@ It relies on the wrapper writing only whole frames.
 """
 
 import random
-from typing import Iterator, List, Optional, Union
+from collections.abc import Iterator
 
 from exec_wrapper.links import Channel, Link
 from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
@@ -14,7 +14,7 @@ from .orders import FaultKind, FaultOrder
 from .service_faults import with_flipped_bit
 from .treachery import FaultInjector
 
-Result = Union[Executed, Tried]
+Result = Executed | Tried
 
 ANY_FRAME_BYTES = (1 << 32) - 1
 """No size limit is needed: the frames come from our own wrapper, which respects the manager's limit."""
@@ -62,7 +62,7 @@ class FrameFaults:
     def __init__(self, treachery: FaultInjector) -> None:
         """`treachery` holds the domain's fault commands."""
         self._injector = treachery
-        self._last: Optional[Result] = None
+        self._last: Result | None = None
         self._is_late: bool = False
         """Whether to contradict the last reply on this connection.
 
@@ -75,7 +75,7 @@ class FrameFaults:
         if not (self._injector.has_staged or self._injector.is_armed(*_KINDS)):
             yield data
             return
-        messages: List[FromWrapper] = decode_from_wrapper(ANY_FRAME_BYTES).feed(data)
+        messages: list[FromWrapper] = decode_from_wrapper(ANY_FRAME_BYTES).feed(data)
         for message in messages:
             yield from self._pieces(message)
 

@@ -7,7 +7,7 @@ HTTP request, a database row image and a key-value pair.
 
 import enum
 import re
-from typing import List, NamedTuple
+from typing import NamedTuple
 
 
 class FaultKind(enum.Enum):
@@ -93,13 +93,13 @@ def encode_order(order: FaultOrder) -> bytes:
         ValueError: a field is out of range.
     """
     fields = (order.number, order.target, order.kind.value, order.first, order.every, order.times, order.amount)
-    text = "spare-fault_%d_%s_%s_%d_%d_%d_%d_end" % fields
+    text = "spare-fault_{:d}_{}_{}_{:d}_{:d}_{:d}_{:d}_end".format(*fields)
     if find_orders(text.encode()) != [order]:
-        raise ValueError("invalid fault command: a field of %r is out of range" % (order,))
+        raise ValueError(f"invalid fault command: a field of {order!r} is out of range")
     return text.encode()
 
 
-def find_orders(data: bytes) -> List[FaultOrder]:
+def find_orders(data: bytes) -> list[FaultOrder]:
     """Return the fault commands in `data`, in order of appearance. Malformed ones are ignored."""
     found = []
     for match in _ORDER.finditer(data):

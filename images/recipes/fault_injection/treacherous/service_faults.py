@@ -4,8 +4,9 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Callable, Iterator, Optional, Sequence, cast
+from typing import Any, cast
 
 from exec_wrapper.service_adapter import (
     ConcurrentReader,
@@ -36,7 +37,7 @@ class OrderFile:
     Occasions are not stored, so their counts restart with each process.
     """
 
-    def __init__(self, path: Optional[Path]) -> None:
+    def __init__(self, path: Path | None) -> None:
         """`path` need not exist yet. With `None`, the commands are lost when the process exits."""
         self._path = path
 
@@ -90,7 +91,7 @@ class FaultyAdapter:
         self._take_orders(request)
         return outcome
 
-    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """Decline a read if it carries a fault command or one could act on it, so that `execute` injects the faults."""
         if self._injector.will_act(*_REQUEST_KINDS) or find_orders(request):
             return None

@@ -1,7 +1,5 @@
 """Tracks the fault commands of one domain and decides when each is due. No I/O."""
 
-from typing import Dict, List, Optional, Set, Tuple
-
 from .orders import FaultKind, FaultOrder, find_orders
 
 
@@ -39,15 +37,15 @@ class FaultInjector:
     def __init__(self, domain: str) -> None:
         """`domain` is this domain's id in the cell, such as `s0.g1`."""
         self._domain = domain
-        self._armed: Tuple[_Armed, ...] = ()
-        self._numbers: Set[int] = set()
-        self._staged: Dict[int, List[FaultOrder]] = {}
+        self._armed: tuple[_Armed, ...] = ()
+        self._numbers: set[int] = set()
+        self._staged: dict[int, list[FaultOrder]] = {}
 
     def rename(self, domain: str) -> None:
         """Take the id of the domain that a saved machine has become."""
         self._domain = domain
 
-    def take_orders(self, data: bytes) -> List[FaultOrder]:
+    def take_orders(self, data: bytes) -> list[FaultOrder]:
         """Arm and return the commands in `data` that target this domain and have not been seen before."""
         taken = [order for order in find_orders(data) if self._is_mine(order)]
         for order in taken:
@@ -64,7 +62,7 @@ class FaultInjector:
         """Return whether a command of one of `kinds` is armed and has not acted for the last time."""
         return any(armed.order.kind in kinds and not armed.is_spent for armed in self._armed)
 
-    def due(self, kind: FaultKind) -> Optional[FaultOrder]:
+    def due(self, kind: FaultKind) -> FaultOrder | None:
         """Count an occasion for `kind`. Return the command that is due now, if any."""
         due = [armed.order for armed in self._armed if armed.order.kind is kind and armed.is_due()]
         return due[0] if due else None
@@ -80,7 +78,7 @@ class FaultInjector:
         """Whether any command is waiting for a response to be sent."""
         return bool(self._staged)
 
-    def take_staged(self, sequence: int) -> List[FaultOrder]:
+    def take_staged(self, sequence: int) -> list[FaultOrder]:
         """Remove and return the commands that were staged for the response to `sequence`."""
         return self._staged.pop(sequence, [])
 

@@ -231,7 +231,7 @@ def _thumbprint(pem: bytes) -> str:
 
     try:
         key = serialization.load_pem_private_key(pem, None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise DeployError(f"{ACCOUNT_KEY} in the key directory is damaged", "delete it to get a new ACME account")

@@ -50,7 +50,7 @@ class Ports(NamedTuple):
     """Where HAProxy accepts requests from the other front hosts."""
 
     @classmethod
-    def of(cls, config: Config) -> "Ports":
+    def of(cls, config: Config) -> Ports:
         """Return the ports in the cell's slot."""
         port, given = HostNames.of(config).port, config.front.admin_address
         admin = parse_address(given) if given else Address(LOOPBACK, port(7380))

@@ -84,7 +84,7 @@ class Gateways:
         try:
             if configured_gateway(self._config):
                 gateway_hosts(self._config)
-        except (ImageUnknown, ImageNotApproved):
+        except ImageUnknown, ImageNotApproved:
             return
 
     def deploy(self) -> bool:
@@ -99,7 +99,7 @@ class Gateways:
         has_front = self._config.front.is_enabled
         try:
             settings = configured_gateway(self._config, lambda line: self._report(f"warning: {line}"), is_running=True)
-        except (ImageUnknown, ImageNotApproved):
+        except ImageUnknown, ImageNotApproved:
             if self._installed() or has_front:
                 what = "the front is left as it is" if has_front else "the gateways are left as they are"
                 self._report(f"note: {what}, because this machine lacks the cell's image")

@@ -48,7 +48,7 @@ def known_addresses(config: Config) -> dict[str, str]:
     file = key_directory(config) / ADDRESSES_FILE
     try:
         return msgspec.json.decode(file.read_bytes(), type=dict[str, str])
-    except (FileNotFoundError, PermissionError, msgspec.DecodeError):
+    except FileNotFoundError, PermissionError, msgspec.DecodeError:
         return {}  # the next deployment asks the hosts again
 
 

@@ -93,5 +93,5 @@ def _ask(connection: http.client.HTTPConnection) -> tuple[int, bytes] | None:
             connection.request("GET", HEALTH_PATH)
             with connection.getresponse() as reply:
                 return reply.status, reply.read(64)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None

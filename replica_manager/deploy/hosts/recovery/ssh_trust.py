@@ -77,7 +77,7 @@ def _settings(host: Host, options: Options) -> dict[str, str]:
     return dict(line.partition(" ")[::2] for line in done.stdout.splitlines())
 
 
-def _run(*command: str) -> "subprocess.CompletedProcess[str]":
+def _run(*command: str) -> subprocess.CompletedProcess[str]:
     try:
         return subprocess.run(command, input="", capture_output=True, errors="replace", timeout=LIMIT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:

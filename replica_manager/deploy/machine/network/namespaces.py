@@ -102,7 +102,7 @@ def enter(name: str) -> None:
     enter_thread(name)
 
 
-def call_in(name: str, action: Callable[[], ResultT]) -> ResultT:
+def call_in[ResultT](name: str, action: Callable[[], ResultT]) -> ResultT:
     """Run `action` in a new thread inside a namespace. Return its result or raise its exception.
 
     Sockets and processes that `action` creates stay in that namespace.
@@ -177,7 +177,7 @@ def enter_thread(name: str) -> None:
         os.close(descriptor)
 
 
-def _in_thread(action: Callable[[], ResultT]) -> ResultT:
+def _in_thread[ResultT](action: Callable[[], ResultT]) -> ResultT:
     """Run `action` in a new thread. Return its result or raise its exception."""
     with ThreadPoolExecutor(1, "in-namespace") as thread:
         return thread.submit(action).result()

@@ -26,7 +26,7 @@ class Scene:
         self.member = self.start()
         self.databases: list[int] = []
 
-    def start(self) -> "subprocess.Popen[bytes]":
+    def start(self) -> subprocess.Popen[bytes]:
         """Return a process that is idle until its input is closed."""
         process = subprocess.Popen(["sh", "-c", "read line; while :; do :; done"], stdin=subprocess.PIPE)
         self._resources.enter_context(process)
@@ -34,7 +34,7 @@ class Scene:
         until(lambda: not process_table.threads(process.pid)[process.pid].is_running, "the process waits")
         return process
 
-    def waits_for(self, after_sleep: Callable[[], "subprocess.Popen[bytes]"]) -> bool:
+    def waits_for(self, after_sleep: Callable[[], subprocess.Popen[bytes]]) -> bool:
         """Return whether the adapter waits for the process that becomes busy after the sleep."""
         self._after_sleep = after_sleep
         work = late_work.LateWork(cast(Shim, self), process_table.new_tag(), self.databases.copy, lambda: None)
@@ -78,7 +78,7 @@ def test_a_sleep_that_ends_during_a_pass_does_not_end_the_request(scene: Scene) 
 
 
 def test_a_database_process_for_a_late_connection_is_watched(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    def connect() -> "subprocess.Popen[bytes]":
+    def connect() -> subprocess.Popen[bytes]:
         backend = scene.start()
         scene.databases.append(backend.pid)
         return backend

@@ -31,7 +31,7 @@ with at_work(load(Path(sys.argv[1])), print):
 """
 
 
-def hold(cell: Cell, last: str = "pass") -> "subprocess.Popen[str]":
+def hold(cell: Cell, last: str = "pass") -> subprocess.Popen[str]:
     """Start another process that is at work on the cell until it reads a line, and ends with `last`."""
     words = [sys.executable, "-c", HOLDER.format(last=last), str(cell.config.path)]
     process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

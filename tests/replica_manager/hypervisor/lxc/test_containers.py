@@ -530,7 +530,7 @@ async def _states_after_loss(hypervisor: Hypervisor) -> dict[DomainId, DomainSta
 
 
 @contextmanager
-def manager_with_containers(directory: Path) -> "Iterator[subprocess.Popen[str]]":
+def manager_with_containers(directory: Path) -> Iterator[subprocess.Popen[str]]:
     """Run a manager's process with a container that runs and one that sleeps."""
     manager = subprocess.Popen([sys.executable, MANAGER, directory], stdout=subprocess.PIPE, text=True)
     assert manager.stdout is not None

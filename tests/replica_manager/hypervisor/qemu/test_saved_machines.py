@@ -73,7 +73,7 @@ class Server:
         logging.getLogger(__name__).warning("%s %s", kind, data)
         self.events.append(kind)
 
-    def run(self, scenario: Callable[["Server"], Awaitable[None]]) -> None:
+    def run(self, scenario: Callable[[Server], Awaitable[None]]) -> None:
         async def opened() -> None:
             await self.hypervisor.open(lambda event: self.states.append(event.state))
             try:

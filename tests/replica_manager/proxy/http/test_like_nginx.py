@@ -91,7 +91,7 @@ class Replies:
     def __init__(self, stream: BinaryIO) -> None:
         self.read, self.readline, self.flush = stream.read, stream.readline, stream.flush
 
-    def makefile(self, _mode: str) -> "Replies":
+    def makefile(self, _mode: str) -> Replies:
         return self
 
     def close(self) -> None:

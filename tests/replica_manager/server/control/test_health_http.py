@@ -143,7 +143,7 @@ def test_silent_clients_are_bounded_and_dropped_in_time(administered: Administer
         try:
             assert administered.request("GET", "/healthz")[0] == 200
             return
-        except (ConnectionError, http.client.RemoteDisconnected):
+        except ConnectionError, http.client.RemoteDisconnected:
             continue
 
 

@@ -184,7 +184,7 @@ def test_a_disk_that_answers_nothing_but_errors_hides_nothing_on_the_other_one(
         (directory / "s0.g1").mkdir()
     scan = os.scandir
 
-    def scan_disk(path: str) -> "os.ScandirIterator[str]":
+    def scan_disk(path: str) -> os.ScandirIterator[str]:
         if Path(path) == failed:
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
         return scan(path)

@@ -121,7 +121,7 @@ async def dial_with(context: ssl.SSLContext, address: tuple[str, int], plain: by
     try:
         writer.write(plain)
         await reader.read()
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         # An alert or a reset: the refusal that the test is about.
         pass
     writer.close()

@@ -67,7 +67,7 @@ class Archive:
 class Follower(SimulatedClient):
     """The commands of its former processes stay in flight. A mistake is what a second follower might order."""
 
-    def __init__(self, primary: "PairedCell", standby: "StandbyCell") -> None:
+    def __init__(self, primary: PairedCell, standby: StandbyCell) -> None:
         super().__init__(standby, FOLLOWER)
         standby.clients[FOLLOWER] = self
         self._primary, self._draw = primary, standby.world.random
@@ -109,7 +109,7 @@ class Follower(SimulatedClient):
                 self._poll(server)
         self._copy()
 
-    def _poll(self, server: "PairedServer") -> None:
+    def _poll(self, server: PairedServer) -> None:
         segment = server.archive.following(after := self._collector.end.through)
         if segment.through == after:
             return
@@ -119,7 +119,7 @@ class Follower(SimulatedClient):
             segment = segment._replace(records=(forged, segment.records[1:], segment.records)[after % 3])
         server.context.outbox.when_durable(partial(self._offer, server, self._collector, offer_of(segment, 0)))
 
-    def _offer(self, server: "PairedServer", collector: Collector, offer: Offer) -> None:
+    def _offer(self, server: PairedServer, collector: Collector, offer: Offer) -> None:
         if server.is_correct:
             logged = self._primary.order.results_through(server.context.history.logged_slot)
             require(offer.through <= logged, "Y1: an offered update is in the log", f"{server.address}: {offer}")

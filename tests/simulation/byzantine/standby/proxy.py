@@ -17,7 +17,7 @@ EXECUTED = (Outcome.ANSWERED, Outcome.REPLY_LOST, Outcome.DISPUTED)
 class _Side:
     """Presents a `PairedCore` to a client's shell as the core of one cell."""
 
-    def __init__(self, proxy: "Proxy", cell: int) -> None:
+    def __init__(self, proxy: Proxy, cell: int) -> None:
         self._proxy, self._pair, self._cell = proxy, proxy.core, cell
         self.submit, self.on_timer = self._pair.submit, self._pair.on_timer
 
@@ -40,7 +40,7 @@ class _Side:
 class Proxy:
     """Joins the idle clients that have one name in the two cells."""
 
-    def __init__(self, name: str, primary: "PairedCell", standby: "StandbyCell") -> None:
+    def __init__(self, name: str, primary: PairedCell, standby: StandbyCell) -> None:
         self.name, self._primary, self._standby = name, primary, standby
         self._clients = near, far = primary.clients[name], standby.clients[name]
         self.core = PairedCore(near.core, far.core, near.settings, lambda: primary.world.random.randbytes(16))

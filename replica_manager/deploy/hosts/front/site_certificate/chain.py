@@ -31,7 +31,7 @@ class Chain:
     """The certificates and then the key, without other text or empty lines."""
 
     @classmethod
-    def parse(cls, certificates: bytes, key: bytes) -> "Chain":
+    def parse(cls, certificates: bytes, key: bytes) -> Chain:
         """Parse two PEM texts, which may be the same.
 
         Raises:
@@ -59,7 +59,7 @@ class Chain:
         return cls(leaf, pem)
 
     @classmethod
-    def placeholder(cls, now_s: float) -> "Chain":
+    def placeholder(cls, now_s: float) -> Chain:
         """Return a self-signed certificate, with which HAProxy can start and answer the first ACME challenge."""
         key, now = ec.generate_private_key(ec.SECP256R1()), datetime.fromtimestamp(now_s, UTC)
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, PLACEHOLDER_NAME)])

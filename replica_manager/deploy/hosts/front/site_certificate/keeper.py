@@ -48,7 +48,7 @@ def prepare(state: Path, now_s: float) -> Chain:
     file = state / SERVED_FILE
     try:
         return Chain.parse(pem := file.read_bytes(), pem)
-    except (FileNotFoundError, CertificateFailure):
+    except FileNotFoundError, CertificateFailure:
         replace_file(file, (chain := Chain.placeholder(now_s)).pem)
         return chain
 
@@ -164,7 +164,7 @@ class Keeper:
         try:
             orders = msgspec.json.decode((self._state / ORDERS_FILE).read_bytes(), type=Orders)
             self._newest(orders)  # raises if the stored certificate is damaged
-        except (FileNotFoundError, msgspec.DecodeError, CertificateFailure):
+        except FileNotFoundError, msgspec.DecodeError, CertificateFailure:
             return Orders()
         return orders
 

@@ -17,7 +17,7 @@ mkdir /run/netns
 """
 
 
-def run_apart(script: str) -> "subprocess.CompletedProcess[str]":
+def run_apart(script: str) -> subprocess.CompletedProcess[str]:
     """Run a shell script with an empty `/run` that is nobody else's; `$PYTHON` runs ours."""
     command = ["unshare", "--mount", "sh", "-euc", PREPARED + script]
     environment = {"PYTHON": sys.executable, "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}

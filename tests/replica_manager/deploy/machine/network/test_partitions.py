@@ -55,7 +55,7 @@ def _passes(sender: socket.socket, receiver: socket.socket, address: str) -> boo
     try:
         sender.sendto(b"x", (address, 7))
         return receiver.recv(10) == b"x"
-    except (TimeoutError, PermissionError):
+    except TimeoutError, PermissionError:
         return False  # a packet filter lets `sendto` fail too
 
 
