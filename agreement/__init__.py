@@ -13,7 +13,3 @@ Source: Lamport, "Paxos Made Simple" (2001); Lamport and Massa, "Cheap Paxos" (2
 The modes `pbft` and `rebft` use `pbft.replica.Replica`. It shares only `storage` and `errors` with Paxos, and its
 package describes its own inputs and outputs.
 """
-
-from agreement.import_aliases import install_on_demand
-
-install_on_demand(__name__)

@@ -9,7 +9,3 @@ Owns:   `commands`, the command line; `harness`, what all benchmarks share; a pa
         `python -m`.
 Never:  is imported by the product, except when the operator runs one of these commands.
 """
-
-from agreement.import_aliases import install_on_demand
-
-install_on_demand(__name__)

@@ -9,7 +9,3 @@ Never:  interprets a payload outside an adapter, or needs more than Python 3.9 a
         stores are the exception: they import the image's database drivers.
 Source: SPARE §4.3.1, §4.8; docs/internals/formats/wrapper-protocol.md.
 """
-
-from exec_wrapper.import_aliases import install_on_demand
-
-install_on_demand(__name__)

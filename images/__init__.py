@@ -9,7 +9,3 @@ Never:  mounts anything on the host, leaves a process or a half-built image behi
         not checked, or hard-codes a mirror.
 Source: docs/operate/settings-and-images.md; `build` gives the reasons for the format.
 """
-
-from agreement.import_aliases import install_on_demand
-
-install_on_demand(__name__)

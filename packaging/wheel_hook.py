@@ -10,7 +10,6 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 LINKS = (
-    "agreement/import_aliases.py",
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_mounts.py",
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_older_status.py",
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_tpm.py",

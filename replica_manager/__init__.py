@@ -16,7 +16,3 @@ The packages are layers; each imports only from the lines below it (docs/interna
 The replication logic decides by the digests of replies, updates and snapshots. docs/threat-model.md lists the few
 places in which a server parses the bytes of clients and domains. Source: SPARE §4.3.
 """
-
-from agreement.import_aliases import install_on_demand
-
-install_on_demand(__name__)

@@ -16,7 +16,3 @@ upserts, changed keys, savepoints and a second writing transaction.
 The adapter answers everything on which web servers differ. A replica warms up before it reports ready, so that a
 slow first request does not get it suspected.
 """
-
-from exec_wrapper.import_aliases import install_on_demand
-
-install_on_demand(__name__)

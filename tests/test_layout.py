@@ -30,16 +30,6 @@ def test_no_file_imports_from_a_test_file() -> None:
     assert {module: found for module, found in importers.items() if found} == {}
 
 
-def test_a_former_path_gives_the_same_objects() -> None:
-    from replica_manager.cell import cell_state
-    from replica_manager.standing import Standing
-
-    from replica_manager.core.cell.state import CellState
-    from replica_manager.protocol.member_state import MemberState
-
-    assert (cell_state.CellState, Standing) == (CellState, MemberState)
-
-
 def test_few_files_outside_deploy_and_the_configuration_ask_for_the_kind_of_cell() -> None:
     """A command gets what differs from `Deployment`, and other code asks for the fact that it needs."""
     question = re.compile(r'cell\.kind\b.*"(hosts|one-machine)"|\bhas_hosts\b|\bis_on_hosts\b')

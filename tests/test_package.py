@@ -64,7 +64,6 @@ def test_the_wheel_has_every_file_of_its_packages(installed: Path) -> None:
 @pytest.mark.slow
 def test_a_wheel_from_a_zip_archive_has_the_module_behind_the_symbolic_link(tmp_path: Path) -> None:
     links = (
-        "agreement/import_aliases.py",
         "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_mounts.py",
         "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_older_status.py",
         "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_tpm.py",

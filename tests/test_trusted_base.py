@@ -16,7 +16,6 @@ import tokenize
 from collections import Counter
 from collections.abc import Iterable
 from functools import cache
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
@@ -83,7 +82,7 @@ _EVERY_MEMBER = (
 )
 _SERVER = (
     *_EVERY_MEMBER,
-    *(f"exec_wrapper.{name}" for name in ("errors", "import_aliases")),
+    "exec_wrapper.errors",
     *(f"exec_wrapper.protocol.{name}" for name in ("checked_requests", "framing", "identity", "wire")),
     *(f"exec_wrapper.protocol.{name}" for name in ("description", "groups", "http_messages", "operator_requests")),
     *(f"images.{name}" for name in ("catalog", "container_root")),
@@ -236,7 +235,6 @@ def test_a_member_loads_only_its_trusted_base(member: str) -> None:
     "unwanted",
     [
         pytest.param(("sqlalchemy",), id="SQLAlchemy"),
-        pytest.param(tuple(f"{package}.moved_names" for package in PACKAGES), id="alias tables"),
         pytest.param(_of_manager("config.hints", "config.syntax"), id="configuration hints"),
         pytest.param((*_of_manager("admin.disputes", "admin.masking"), "exec_wrapper.stores"), id="masking"),
     ],
@@ -251,25 +249,6 @@ def test_only_a_server_with_a_tpm_loads_the_code_for_it() -> None:
     further = our_modules("reminbft") - our_modules("rebft")
     assert further >= set(_OF_TPMS)
     assert [module for module in further if not _is_below(module, _OF_TPMS)] == []
-
-
-def test_the_alias_tables_are_loaded_by_the_first_import_of_a_former_path() -> None:
-    program = """
-import sys, replica_manager.system.clock as current
-assert "replica_manager.moved_names" not in sys.modules
-import replica_manager.clock
-assert replica_manager.clock is current and "agreement.moved_names" not in sys.modules
-"""
-    subprocess.run([sys.executable, "-P", "-c", program], check=True, timeout=TIMEOUT_S)
-
-
-def test_no_source_file_has_a_former_path() -> None:
-    """Such a path would mean the file before the tables are loaded, and the alias afterwards."""
-    for table in ROOT.glob("*/moved_names.py"):
-        for former in import_module(f"{table.parent.name}.moved_names").MODULES:
-            path = table.parent.joinpath(*former.split("."))
-            assert not path.with_suffix(".py").exists(), former
-            assert not (path / "__init__.py").exists(), former
 
 
 @pytest.mark.parametrize("member", MEMBERS)

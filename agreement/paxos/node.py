@@ -11,7 +11,6 @@ from typing import ClassVar
 
 from agreement.changes import Change
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.import_aliases import keep_former_names
 from agreement.output import Output
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.context import Context, Role
@@ -290,6 +289,3 @@ class Node:
     def undelivered_count(self) -> int:
         """The number of entries submitted here that have not been delivered yet."""
         return self._router.origin.waiting_count
-
-
-keep_former_names(Node, born="bootstrap", amnesiac="without_state")

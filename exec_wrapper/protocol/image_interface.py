@@ -1,10 +1,10 @@
 """What host tools run, look for and read in the image of a described service.
 
-A host and an image may be of different releases, so these names are fixed. Some are former paths; see `moved_names`.
+A host and an image may be of different releases, so these names are fixed.
 """
 
 ADAPTER_COMMAND = ("python3", "-m", "exec_wrapper.adapters")
-DESCRIBE_COMMAND = ("python3", "-m", "exec_wrapper.adapters.stores.describe")
+DESCRIBE_COMMAND = ("python3", "-m", "exec_wrapper.adapters.describe")
 OUTSIDE_DOMAIN_VARIABLE = "SPARE_OUTSIDE_DOMAIN"
 """Set in a build and in a temporary instance, where the guest's root user is that of the host."""
 

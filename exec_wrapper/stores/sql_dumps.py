@@ -4,7 +4,6 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
@@ -16,21 +15,15 @@ _ERROR_BYTES_MAX = 600
 
 def output_of(command: list[str]) -> Iterator[bytes]:
     """Run a client program and yield the lines that it prints."""
-    with _running(command, subprocess.DEVNULL, subprocess.PIPE) as process:
-        assert process.stdout is not None
-        yield from process.stdout
-
-
-@contextmanager
-def _running(command: list[str], stdin: int, stdout: int) -> Iterator["subprocess.Popen[bytes]"]:
     program = Path(command[0]).name
     with tempfile.TemporaryFile() as errors:
         try:
-            process = subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=errors)
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)
         except OSError as error:
             raise StoreError(f"cannot run {program}: {error.strerror}") from error
         with process:
-            yield process
+            assert process.stdout is not None
+            yield from process.stdout
         if process.returncode != 0:
             raise StoreError(f"{program} failed: {_error_line(errors)}")
 

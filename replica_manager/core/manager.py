@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from agreement.changes import Change, Entry
 from agreement.identifiers import MemberId
-from agreement.import_aliases import keep_former_names
 from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
 from replica_manager.core.cell.entries import (
     FRAGMENT_TAG,
@@ -728,6 +727,3 @@ class ManagerCore:
         """Replace `CoreHooks.new_buffer`."""
         self.parts.transfer.new_buffer = new_buffer
         self.cell.partials.use_buffers(new_buffer)
-
-
-keep_former_names(ManagerCore, standing="member_state")

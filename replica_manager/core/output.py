@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from agreement.import_aliases import keep_former_names
 from exec_wrapper.protocol.wire import StatePart, ToWrapper
 from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
 from replica_manager.core.cell.entries import CellEntry
@@ -144,6 +143,3 @@ class CoreOutput:
         transfers = self.points or self.parts or self.parts_wanted or self.export or self.points_ended
         domains = self.power or self.boots or self.boots_from_disk or self.joins_with is not None
         return bool(self.events or self.resolved or is_moving or transfers or domains)
-
-
-keep_former_names(CoreOutput, has_new_standing="has_new_member_state")

@@ -34,8 +34,3 @@ def test_the_programs_have_an_entry_point() -> None:
             assert 'if __name__ == "__main__":' in Path(str(spec.origin)).read_text(), name
         else:
             assert importlib.util.find_spec(f"{name}.__main__") is not None, name
-
-
-def test_the_example_of_an_old_path_is_the_current_module() -> None:
-    ((old, current),) = re.findall(r"`([\w.]+)` is `([\w.]+)`", DOCUMENT)
-    assert importlib.import_module(old) is importlib.import_module(current)

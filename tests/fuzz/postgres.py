@@ -1,6 +1,5 @@
 """What a PostgreSQL client sends, and everything that parses it before the server does."""
 
-from exec_wrapper.compat.text_order import sort_columns
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import message, read_messages
@@ -36,7 +35,6 @@ def parse_messages(data: bytes) -> None:
     unread, steps, cursors = bytearray(data), Steps(), HeldCursors()
     (output := Spool()).write(message(b"T", b"\0\0") + message(b"D", b"\0\0") * 3)
     cursors.add([("c", 0)], output)
-    sort_columns(data[5:].partition(b"\0")[0], 0, b"\0\1a" + bytes(19), frozenset())
     while received := take_message(unread):
         for step in steps.feed(*received):
             messages = list(read_messages([bytes(step.data)]))

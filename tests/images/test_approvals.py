@@ -20,9 +20,9 @@ from images.approvals import (
     require_once_approved,
 )
 from images.catalog import Catalog, Image
-from images.compat import add_statement
 from images.errors import ImageNotApproved, ImageRefused, ImageUnknown
 from tests.images.image_directories import put_image
+from tests.images.statements import add_statement
 
 A, B, C = ("shop", "aa" * 32), ("shop", "bb" * 32), ("auction", "cc" * 32)
 

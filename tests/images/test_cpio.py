@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from images.compat import symlink_entry
 from images.initrd import CpioEntry, character_device_entry, directory_entry, encode_cpio, file_entry
 
 _HEADER_BYTES = 110
@@ -60,7 +59,7 @@ def test_every_kind_of_entry_has_its_type_in_the_mode() -> None:
     entries = [
         directory_entry("d"),
         file_entry("d/f", b"x"),
-        symlink_entry("l", "d/f"),
+        CpioEntry("l", stat.S_IFLNK | 0o777, b"d/f"),
         character_device_entry("c", 5, 1),
     ]
 
@@ -80,7 +79,9 @@ def test_a_name_that_would_spoil_the_archive_is_refused(name: str) -> None:
 @pytest.mark.slow
 def test_busybox_unpacks_the_archive(tmp_path: Path) -> None:
     """Another implementation of the format reads the same files."""
-    archive = encode_cpio([directory_entry("d"), file_entry("d/f", b"content", 0o640), symlink_entry("d/l", "f")])
+    archive = encode_cpio(
+        [directory_entry("d"), file_entry("d/f", b"content", 0o640), CpioEntry("d/l", stat.S_IFLNK | 0o777, b"f")]
+    )
 
     subprocess.run(["busybox", "cpio", "-i", "-d"], input=archive, cwd=tmp_path, check=True, capture_output=True)
 

@@ -8,12 +8,12 @@ from images.approval_files import approved_image, read_ledger
 from images.approval_key import make_key
 from images.approvals import newest_approved
 from images.catalog import Catalog
-from images.compat import add_statement
 from images.errors import ImageNotApproved, ImageRefused, ImageUnknown, RecipeUnknown
 from images.manifest import stored_image_name
 from images.programs import add_program, resolve_program
 from images.recipe import RECIPES, define_image
 from tests.images.image_directories import put_image
+from tests.images.statements import add_statement
 
 SPELLINGS = ["faulty", "treacherous"]
 STORED = "key-value+treacherous"

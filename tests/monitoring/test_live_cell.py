@@ -18,8 +18,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from replica_manager.admin.pki.proxies import ensure_proxy_key
-from replica_manager.compat.paused_cell import paused
 from replica_manager.config.paths import key_directory
+from replica_manager.deploy.last_writes import paused
 from replica_manager.deploy.machine.cell import kill_and_wait, wait_until
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.intake.certificate_status import CertificateStatus, certificate_metrics

@@ -13,7 +13,6 @@ from click.testing import CliRunner
 from replica_manager.admin.cell_view import look
 from replica_manager.admin.disputes.collection import list_disputes, read_dispute
 from replica_manager.cli.root import spare
-from replica_manager.compat.timeline import read_timeline
 from replica_manager.config.paths import CellPaths
 from replica_manager.deploy.machine.cell import spare_command
 from replica_manager.system.processes import wait_for
@@ -91,7 +90,6 @@ def test_events_are_filtered_by_severity_and_json_has_every_report(lie: Lie) -> 
     assert "proven faulty" in line
     events = json.loads(_spare(lie.cell, "events", "--severity", "error", "-o", "json"))["events"]
     assert sorted((one["server"], one["severity"]) for one in events) == [(0, "error"), (1, "error")]
-    assert [entry.members for entry in read_timeline(lie.cell.config, severity="error")] == [["s0", "s1"]]
 
 
 def test_explain_shows_the_latest_dispute_after_the_liar_is_gone(lie: Lie) -> None:

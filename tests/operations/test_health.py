@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from replica_manager.compat.paused_cell import paused
+from replica_manager.deploy.last_writes import paused
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.state.export import export_state
 from tests.operations.live_cell import LiveCell

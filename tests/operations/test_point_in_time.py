@@ -13,10 +13,10 @@ from click.testing import CliRunner, Result
 
 from replica_manager.admin.connections import client_context, connect_tls
 from replica_manager.cli.root import spare
-from replica_manager.compat.paused_cell import paused
 from replica_manager.config.key_files import MEMBER_SERVER_NAME, member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.deploy.archive import archive_before_upgrade
+from replica_manager.deploy.last_writes import paused
 from replica_manager.deploy.machine.cell import ignore, kill_and_wait, write_config
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.control_errors import RequestRefused

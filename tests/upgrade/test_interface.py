@@ -14,27 +14,9 @@ from tests.upgrade.recordings import RELEASES, content
 from tests.upgrade.vocabulary import required_inputs, vocabulary
 
 releases = pytest.mark.parametrize("version", RELEASES)
-PROMISED_OF_BENCHMARKS = {
-    "benchmarks.chaos.disk_faults:cut_off",
-    "benchmarks.chaos.disk_faults:fill",
-    "benchmarks.chaos.disk_faults:plug_in_again",
-    "benchmarks.null_cell:measured_cell",
-}
-"""Release 0.1.0 did not install `benchmarks`. Its manual offered these names."""
 NEVER_PRINTED = {"report keys: fresh", "report keys: yes", "report keys: role"}
 """The recordings took every dictionary for a report. These keys were arguments in `spare restore`, and a local table
 of the demo."""
-
-
-@pytest.mark.needs("module:libvirt")
-@releases
-def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
-    recorded = content(version, "interface")["python"]
-    promised = set(recorded)
-    if version == 2:
-        promised = {name for name in recorded if not name.startswith("benchmarks")} | PROMISED_OF_BENCHMARKS
-    broken = broken_names({name: recorded[name] for name in sorted(promised)})
-    assert not broken, "\n".join(broken)
 
 
 @pytest.mark.slow
@@ -74,19 +56,6 @@ def test_an_incompatible_signature_is_named(now: Callable[..., None], reason: st
     before = parameters_of(lambda a, b=1, *, c=2: None)
     assert before is not None
     assert incompatibility(before, parameters_of(now)) == reason
-
-
-def test_a_missing_module_or_member_is_named() -> None:
-    names = ["agreement.missing:Node", "agreement.node:Node.missing"]
-    assert broken_names(dict.fromkeys(names)) == [f"{name} is gone" for name in names]
-
-
-def test_only_listed_names_keep_their_signatures_and_members() -> None:
-    client = "replica_manager.client.failover_client:FailoverClient"
-    core = "replica_manager.core.manager:ManagerCore"
-    public = (client, f"{client}.open_session", "exec_wrapper.main:run", "agreement.paxos.acceptor:Acceptor")
-    recorded = dict.fromkeys((core, f"{core}.submit", f"{core}.missing", *public), parameters_of(lambda former: None))
-    assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in public]
 
 
 def test_the_classes_and_functions_of_shown_modules_and_the_constants_of_listed_ones_must_exist() -> None:

@@ -6,7 +6,3 @@ Owns:   the decoding on each server's host (`evidence`, `sql_evidence`), the `co
         comparison (`differences`).
 Never:  decodes those bytes inside a server's process.
 """
-
-from agreement.import_aliases import former_module_names
-
-__getattr__ = former_module_names(__name__)

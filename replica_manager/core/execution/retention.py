@@ -9,7 +9,6 @@ Source: docs/internals/rules.md, L12: keep what a lagging server needs.
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from agreement.import_aliases import keep_former_names
 from replica_manager.core.cell.effects import ProgressMade
 from replica_manager.core.cell.entries import DIGEST_INTERVAL, Progress
 from replica_manager.core.cell.state import CellState
@@ -244,6 +243,3 @@ def _needs_records(feed: Feed) -> bool:
     """Whether a domain will execute a request that is already stable, or has an answer that must still be checked."""
     is_unchecked = feed.executing or (isinstance(feed, TentativeFeed) and feed.tentative)
     return bool(is_unchecked) or feed.executes_from is not None
-
-
-keep_former_names(Retention, laggard="lagging_replica")

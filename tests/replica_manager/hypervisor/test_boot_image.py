@@ -8,7 +8,6 @@ import pytest
 from images.approval_files import read_ledger
 from images.approval_key import ApprovalKey, make_key
 from images.catalog import Catalog, Image
-from images.compat import add_statement
 from images.errors import ImageCorrupt, ImageNotApproved, ImageUnknown
 from replica_manager.config.loader import load
 from replica_manager.deploy.migration import _require_approved
@@ -16,6 +15,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.specs import DomainSpecs
 from tests.images.image_directories import put_image
+from tests.images.statements import add_statement
 
 FILE = """\
 [cell]

@@ -5,7 +5,6 @@ import random
 
 import pytest
 
-from exec_wrapper.compat.sql_dumps import portable_mariadb_dump, portable_postgresql_dump
 from exec_wrapper.stores.dumps.errors import DumpError
 from exec_wrapper.stores.dumps.scanner import Kind, Piece
 from exec_wrapper.stores.mariadb import dump_script as mariadb_script
@@ -86,10 +85,3 @@ def test_a_portable_dump_loses_its_definers_but_no_text_that_looks_like_one() ->
     body = b"PROCEDURE p() BEGIN SELECT 'a\\', '\nCREATE DEFINER=`a`@`b` VIEW;\nUSE b;\n'; END ;;\n"
     head = b"/*!50003 SET sql_mode = 'NO_BACKSLASH_ESCAPES' */ ;\nDELIMITER ;;\nCREATE "
     assert b"".join(mariadb_script.portable(io.BytesIO(head + b"DEFINER=`a b`@`%` " + body))) == head + b" " + body
-
-
-def test_the_filters_of_the_last_release_remove_statements_but_no_lines_of_a_value() -> None:
-    grant, use = b"GRANT ALL ON t TO u;\n", b"USE `a`;\n"
-    value = b"SELECT '\n" + grant + use + b"';\n"
-    assert b"".join(portable_postgresql_dump(io.BytesIO(grant + value))) == b"\n" + value
-    assert list(portable_mariadb_dump(io.BytesIO(use + value))) == (b"\n" + value).splitlines(keepends=True)

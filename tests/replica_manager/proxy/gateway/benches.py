@@ -7,9 +7,9 @@ from typing import Any
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from images.services.gateway import GatewaySettings
-from replica_manager.compat.proxy import rebuild_mail
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.gateway.core import Failure, GatewayCore, Order, Send
+from replica_manager.proxy.gateway.guards import outgoing_mail
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.proxy.gateway.sender import Result, Sender
 
@@ -62,7 +62,7 @@ class Gateway:
 
 
 def message(data: bytes, sender: str = "shop@site.test") -> bytes:
-    return rebuild_mail(m.Mail(sender, ["a@b.test"], data), ["@Site.test", "one@other.test"], "key", 0)
+    return outgoing_mail(m.Mail(sender, ["a@b.test"], data), ["@Site.test", "one@other.test"], "key", 0).data
 
 
 class Outlet:

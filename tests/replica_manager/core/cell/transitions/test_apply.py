@@ -4,7 +4,6 @@ import msgspec
 import pytest
 
 from agreement.changes import ServerJoined, ServerLeft
-from replica_manager.compat.core import apply_as_method
 from replica_manager.core.cell.effects import (
     DomainSuspected,
     RequestAccepted,
@@ -170,10 +169,6 @@ def test_a_fragmented_entry_is_available_whole_until_the_next_entry() -> None:
         cell.order(entry)
         assembled.append(cell.state.assembled)
     assert [one and one.payload for one in assembled] == [None, payload, None]
-
-
-def test_programs_of_release_0_1_can_apply_an_entry_as_a_method() -> None:
-    assert apply_as_method(CellState(1, 10), 1, ServerLeft(1, True)) == OrderedCell().order(ServerLeft(1, True))
 
 
 def test_a_round_that_asks_for_exactly_the_missing_domains_is_not_opened_again() -> None:

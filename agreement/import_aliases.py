@@ -1,1 +1,0 @@
-../exec_wrapper/import_aliases.py
