@@ -10,9 +10,6 @@ including the new membership, and the signatures of a quorum of the old one.
 Rules: `docs/internals/rules.md`, P11 and K1.
 """
 
-from collections.abc import Sequence
-from typing import NamedTuple
-
 from msgspec.structs import replace
 
 from agreement.pbft.certificates import Signatures
@@ -20,25 +17,16 @@ from agreement.pbft.membership import Membership
 from agreement.pbft.messages import Handover, Kind, Reconfigure, SignedHandover
 
 
-class Trust(NamedTuple):
-    """What the operator has given a process besides the first membership."""
-
-    handovers: Sequence[Handover] = ()
-    """The chain up to the newest epoch that the operator has seen."""
-    accepts_unsigned: bool = False
-    """Whether later handovers may lack the operator's signature, as those of release 0.2.0 do."""
-
-
 class Epochs:
     """The first membership, and the verified handovers since."""
 
-    def __init__(self, first: Membership, signatures: Signatures, *, accepts_unsigned: bool = False) -> None:
+    def __init__(self, first: Membership, signatures: Signatures) -> None:
         self.first = first
         self.membership = first
         """The newest membership that is known."""
         self.handovers: list[Handover] = []
         """The handover at index `e` ends epoch `e`."""
-        self._signatures, self._accepts_unsigned = signatures, accepts_unsigned
+        self._signatures = signatures
 
     @property
     def first_slot(self) -> int:
@@ -46,19 +34,18 @@ class Epochs:
         return self.handovers[-1].state.slot + 1 if self.handovers else 1
 
     def is_next(self, handover: Handover) -> bool:
-        """Return whether the handover claims to end the newest epoch, and is of a kind that this process accepts.
+        """Return whether the handover claims to end the newest epoch, and has the operator's order.
 
         Any other handover is useless, but does not prove that its sender is faulty.
         """
-        is_believable = self._accepts_unsigned or isinstance(handover, SignedHandover)
-        return is_believable and handover.state.membership.epoch == self.membership.epoch + 1
+        return isinstance(handover, SignedHandover) and handover.state.membership.epoch == self.membership.epoch + 1
 
     def accept(self, handover: Handover) -> bool:
         """Advance to the next epoch if the handover, which anyone may have sent, proves it. Return whether it does."""
         return self.is_next(handover) and self.restore(handover)
 
     def restore(self, handover: Handover) -> bool:
-        """Like `accept`, for a handover from a trusted source. It may lack the operator's signature."""
+        """Like `accept`, for a handover from a trusted source. A stored one may lack the operator's signature."""
         state, certificate, current = handover.state, handover.certificate, self.membership
         is_matching = (certificate.view, certificate.slot, certificate.digest) == (0, state.epoch_slot, state.digest)
         if not is_matching or current.objection_to(state.membership):

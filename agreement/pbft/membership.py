@@ -138,10 +138,7 @@ class Pairing(Value, frozen=True):
 
 
 class PairedOrigin(Value, frozen=True):
-    """Carries a pairing in `Membership.origin`, because a further field would change the id of every existing cell.
-
-    Releases up to 0.3.0 cannot decode it, so none of their clients can overlook that it has to wait.
-    """
+    """Carries a pairing in `Membership.origin`, because a further field would change the id of every existing cell."""
 
     digest: Digest
     pairing: Pairing

@@ -311,11 +311,6 @@ class Handover(Value, frozen=True, tag=107):
     certificate: Certificate
     state: AgreementState
 
-    @property
-    def unsigned(self) -> Handover:
-        """The form that release 0.2.0 reads."""
-        return Handover(self.certificate, self.state)
-
 
 class SignedHandover(Handover, frozen=True, tag=119):
     """A handover with the proof that the operator has ordered its membership."""

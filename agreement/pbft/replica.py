@@ -11,7 +11,7 @@ from agreement.pbft.catching_up import CatchingUp, Supplying
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.checkpoints import Checkpoints
 from agreement.pbft.context import Context, Settings
-from agreement.pbft.epochs import Epochs, Trust
+from agreement.pbft.epochs import Epochs
 from agreement.pbft.forgotten_votes import ForgottenVotes
 from agreement.pbft.history import History
 from agreement.pbft.membership import Membership, client_name_of
@@ -76,7 +76,7 @@ class Replica:
         wall_us: Callable[[], int],
         random: Callable[[], bytes],
         now_ms: int,
-        trust: Trust = Trust(),  # noqa: B008
+        trust: Sequence[Handover] = (),
         accepts_loss: bool = False,
         attaching_session: int | None = None,
     ) -> None:
@@ -91,7 +91,7 @@ class Replica:
             wall_us: returns the time in microseconds since 1970-01-01 UTC.
             random: returns 16 random bytes.
             now_ms: monotonic time, as in all other methods.
-            trust: the handovers that the operator has supplied, and which others to accept.
+            trust: the handovers that the operator has supplied.
             accepts_loss: vote without asking the peers whether the log is complete.
             attaching_session: the only session in which a server's commands may have attachments.
 
@@ -99,7 +99,7 @@ class Replica:
             StorageError: the log is damaged, or belongs to another server or cell.
         """
         log, outbox = records.read(stored), Outbox()
-        epochs = Epochs(first, signatures, accepts_unsigned=trust.accepts_unsigned)
+        epochs = Epochs(first, signatures)
         if log.position is not None and (log.position.cell_id, log.position.server) != (first.cell_id, own):
             raise StorageError(f"the agreement log belongs to server {log.position.server} or to another cell")
         if not all(map(epochs.restore, log.handovers)):
@@ -126,7 +126,7 @@ class Replica:
         self._restore(log)
         self._catching_up = CatchingUp(context, self._slots, self._pending, self._voting)
         self._supplying = Supplying(context, self._slots)
-        self._follow(trust.handovers[context.epoch :], is_new=log.position is None)
+        self._follow(trust[context.epoch :], is_new=log.position is None)
         self._forgotten.on_heartbeat()
 
     def _follow(self, handovers: Sequence[Handover], *, is_new: bool) -> None:

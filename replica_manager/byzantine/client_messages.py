@@ -13,10 +13,11 @@ from replica_manager.protocol.requests import Outcome
 BATCH_READS_MAX = 64
 OPEN_READS_MAX = 1024
 """The unanswered reads of one client."""
-READ_BYTES_MAX, READ_REPLY_BYTES_MAX = 8 * 1024, 1024 * 1024
-"""A larger request, or one with a larger reply, is ordered."""
+READ_BYTES_MAX = 8 * 1024
+"""The size of a read for which batches are dimensioned. A batch of larger reads has fewer of them."""
 LONG_READ_BYTES_MAX = 64 * 1024
-"""Replaces `READ_BYTES_MAX` on a link of `link_proof.VERSION_3`."""
+READ_REPLY_BYTES_MAX = 1024 * 1024
+"""A request above `LONG_READ_BYTES_MAX`, or one with a larger reply than this, is ordered."""
 BATCH_BYTES_MAX, OPEN_BYTES_MAX = BATCH_READS_MAX * READ_BYTES_MAX, OPEN_READS_MAX * READ_BYTES_MAX
 """The size of the reads in a batch, and in all open batches of one client."""
 VOTE_BYTES_MAX = 32
@@ -93,7 +94,7 @@ class Superseded(Value, frozen=True, tag=142):
 class Ordered(Value, frozen=True, tag=144):
     """The sequence number of a request's first operation. It precedes each `Reply` that has results.
 
-    A client gets it if it has offered `link_proof.WITH_SEQUENCES`, or if it must wait for a standby (Y4).
+    A client gets it if it has offered `link_proof.CLIENT_PROTOCOL_WITH_SEQUENCES`, or must wait for a standby (Y4).
     """
 
     request: Digest
@@ -101,7 +102,7 @@ class Ordered(Value, frozen=True, tag=144):
 
 
 class ReadOffer(Value, frozen=True, tag=145):
-    """The server answers unordered reads. Release 0.2.0 makes no offer, and is therefore never sent `Reads`."""
+    """The server answers unordered reads."""
 
     epoch: Number
     prefixes: Annotated[tuple[bytes, ...], Meta(max_length=READ_PREFIXES_MAX)]
@@ -135,7 +136,7 @@ class ReadResults(Value, frozen=True, tag=147):
 
 
 class ReadContinues(Value, frozen=True, tag=139):
-    """The server's domain has detached a read, so no write waits for it. Only on a link of `link_proof.VERSION_3`."""
+    """The server's domain has detached a read, so no write waits for it."""
 
     random: Random
     index: Number
@@ -148,7 +149,7 @@ class ReadsRefused(Value, frozen=True, tag=148):
 
 
 NAME_TAKEN = ReadsRefused(b"name taken")
-"""The last message on a link whose name a newer link has proved. It names no batch, so older clients ignore it."""
+"""The last message on a link whose name a newer link has proved. It names no batch."""
 
 
 class ReadOutvoted(Value, frozen=True, tag=149):

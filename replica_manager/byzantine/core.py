@@ -153,7 +153,7 @@ class ByzantineCore:
         """See `protocol.scrubs.Scrubbing`."""
         self._reading, self._confirming = Reading(context, self._domains), Confirming(context)
         self.running = self._reading.running
-        self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)
+        self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, is_wrapped)
         self._tick_ms = self._heartbeat_ms = self._beacon_ms = now_ms
         self._epoch = context.agreement.epoch
         self._synced = context.journal.base
@@ -241,7 +241,6 @@ class ByzantineCore:
                 self._execution.on_vote(sender, message)
             case Beacon():
                 self._clocks.on_beacon(sender, message)
-                self._jobs.on_beacon(sender, message)
             case Cosigned():
                 self._jobs.on_cosigned(sender, message)
             case DigestGiven():
@@ -298,9 +297,7 @@ class ByzantineCore:
         context = self.context
         self._clocks.look()
         for peer in context.agreement.peers:
-            context.send(
-                [peer], Beacon(context.agreement.wall_us(), self._clocks.lead_us(peer), self._jobs.are_all_upgraded)
-            )
+            context.send([peer], Beacon(context.agreement.wall_us(), self._clocks.lead_us(peer)))
 
     def on_persisted(self, token: int, now_ms: int) -> None:
         """Note that the writes of the output with this token, and of all earlier ones, are durable."""
@@ -386,9 +383,7 @@ class ByzantineCore:
     def _pump(self) -> None:
         """Send the domains what is due: operations and updates, requests for snapshots, reads, and tentative work."""
         context, donor, jobs, serving = self.context, self._donor, self._jobs, self._domains.serving
-        self._recovery.pump(
-            is_donating=donor.is_busy, are_all_upgraded=jobs.are_all_upgraded, may_daemons_run=jobs.may_daemons_run
-        )
+        self._recovery.pump(is_donating=donor.is_busy, may_daemons_run=jobs.may_daemons_run)
         feed = self._domains.serving
         if feed is not serving:
             self._execution.advance(feed)
@@ -630,7 +625,6 @@ class ByzantineCore:
             operator_number=max(ledger.sessions.get((OPERATOR, one), (0,))[0] for one in range(SESSIONS_PER_CLIENT)),
             peers=peers,
             wrong_clocks=dict(self._clocks.wrong),
-            jobs_wait_for=tuple(self._jobs.holding_back),
             reads_answered=self._reading.answered_count,
             reads_declined=self._reading.declined_count,
             reads_detached=self._domains.serving.detached_count,

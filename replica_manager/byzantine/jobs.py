@@ -29,7 +29,6 @@ from agreement.pbft.certificates import joint_request
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, OPERATIONS_MAX, Request, Summary
 from agreement.pbft.state import Delivery
-from agreement.storage import Put
 from exec_wrapper.protocol.http_messages import HttpReply, canonical_reply
 from exec_wrapper.protocol.operator_requests import (
     EXIT_STATUS_HEADER,
@@ -43,15 +42,13 @@ from exec_wrapper.protocol.operator_requests import (
 )
 from exec_wrapper.protocol.wire import CONTINUATION_PREFIX
 from replica_manager.byzantine.client_messages import Result
-from replica_manager.byzantine.context import Context, Scan
+from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.feed import Feed
-from replica_manager.byzantine.messages import Beacon, Cosigned
+from replica_manager.byzantine.messages import Cosigned
 from replica_manager.byzantine.replies import Replies
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.restart_job import STOPPED, restart_status
 
-KEY = b"core/j"
-"""The record that every member has been seen to read jointly signed requests, which release 0.2.0 does not."""
 SCHEDULE_SESSION, JOB_SESSION = JOINT_SESSIONS
 ASK_INTERVAL_US = 10_000_000
 """The schedule is requested at most once in this time. One server's wish suffices, and it may be faulty."""
@@ -79,7 +76,7 @@ _decode_schedule = msgspec.json.Decoder(dict[str, Annotated[int, msgspec.Meta(ge
 class Jobs:
     """Signs the requests that are due, and submits those that have enough signatures."""
 
-    def __init__(self, context: Context, replies: Replies, scan: Scan, is_wrapped: Callable[[], bool]) -> None:
+    def __init__(self, context: Context, replies: Replies, is_wrapped: Callable[[], bool]) -> None:
         self._context, self._replies, self._is_newest_domain_wrapped = context, replies, is_wrapped
         self._is_wrapped = False
         """Whether the service runs under the generic adapter, which alone has jobs."""
@@ -99,34 +96,10 @@ class Jobs:
         self._signatures: dict[int, deque[Cosigned]] = {}
         self._running: dict[int, tuple[Summary, tuple[bytes, ...], int]] = {}
         """By session, the delivered request whose last result is still due, its operations if known, and its time."""
-        self._beacons: dict[int, bool] = {}
-        self.are_all_upgraded = any(True for _ in scan(KEY, KEY + b"\0"))
-        if context.settings.is_founder:
-            self._note_upgraded()
 
     def on_domain_linked(self) -> None:
         """Note whether the newest domain runs a wrapped service. A roll-out can change that."""
         self._is_wrapped = self._is_newest_domain_wrapped()
-
-    # -- upgrades --------------------------------------------------------------------------------------------------
-
-    @property
-    def holding_back(self) -> list[int]:
-        """The peers for whose upgrade the jobs wait."""
-        is_held = self._is_wrapped and not self.are_all_upgraded
-        return [peer for peer in self._context.agreement.peers if is_held and peer not in self._beacons]
-
-    def on_beacon(self, sender: int, beacon: Beacon) -> None:
-        """Note that a peer reads jointly signed requests."""
-        agreement, self._beacons[sender] = self._context.agreement, beacon.are_all_upgraded
-        vouching = [peer for peer, has_seen_all in self._beacons.items() if has_seen_all]
-        if self._beacons.keys() >= set(agreement.peers) or agreement.membership.is_weak_certificate(vouching):
-            self._note_upgraded()
-
-    def _note_upgraded(self) -> None:
-        if not self.are_all_upgraded:
-            self.are_all_upgraded = True
-            self._context.write(Put(KEY, b""))
 
     # -- signing ---------------------------------------------------------------------------------------------------
 
@@ -154,7 +127,7 @@ class Jobs:
                     self._on_result(operation, result)
         key = agreement.membership.server_keys.get(agreement.own)
         may_sign = agreement.membership.is_serving and key is not None and agreement.signatures.signer.can_sign(key)
-        if self._is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
+        if self._is_wrapped and serving.has_state and may_sign:
             shared = (self._schedule_request(), self._loss_request(), self._restart_request(serving))
             for request in filter(None, (*shared, self._hold_request(is_wanted=wants_hold), self._job_request())):
                 self._sign(request)

@@ -10,7 +10,7 @@ A certificate only admits a connection; the proof alone says who is speaking. It
 signature over the own certificate would be weaker: an attacker who once stole the TLS key could replay it, even after
 the signing key was replaced. See `docs/internals/rules.md`, K7.
 
-An end that reads the messages of version 2 offers `VERSION_2` by ALPN. Release 0.2.0 offers nothing.
+The TLS handshake selects the link's protocol by ALPN. Both ends refuse a link that has none.
 """
 
 import enum
@@ -24,16 +24,12 @@ from agreement.pbft.messages import Signature
 from replica_manager.byzantine.signing import Ed25519Signer
 
 LINK_PROOF_KIND = 150
-VERSION_2 = "spare-pbft/2"
-WITH_SEQUENCES = "spare-pbft/2+sequences"
-"""A client offers this beside `VERSION_2` if it wants `client_messages.Ordered`."""
-VERSION_3, VERSION_3_WITH_SEQUENCES = "spare-pbft/3", "spare-pbft/3+sequences"
-"""The same two, with reads of 64 KiB, `client_messages.ReadContinues` and `messages.Vouches`."""
-VERSION_3_EARLY, VERSION_3_EARLY_WITH_SEQUENCES = "spare-pbft/3+early", "spare-pbft/3+early+sequences"
-WITH_EARLY_REPLIES = (VERSION_3_EARLY_WITH_SEQUENCES, VERSION_3_EARLY)
-"""The same two, for a client that reads `client_messages.EarlyReply`."""
-ALL_OF_VERSION_3 = (*WITH_EARLY_REPLIES, VERSION_3_WITH_SEQUENCES, VERSION_3)
-"""In the order in which a server prefers them."""
+PEER_PROTOCOL = "spare-pbft/3"
+"""The protocol between servers."""
+CLIENT_PROTOCOL = "spare-pbft/3+early"
+CLIENT_PROTOCOL_WITH_SEQUENCES = "spare-pbft/3+early+sequences"
+"""A client offers this one if it wants `client_messages.Ordered`."""
+CLIENT_PROTOCOLS = (CLIENT_PROTOCOL_WITH_SEQUENCES, CLIENT_PROTOCOL)
 LENGTH = struct.Struct(">I")
 UNPROVEN_FRAME_BYTES_MAX = 512 * 1024
 """Enough for the largest `Handover` or `Reconfigure`. It is also the allowance on top of a request or a reply."""

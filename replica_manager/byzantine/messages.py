@@ -12,18 +12,14 @@ from msgspec import Meta
 
 from agreement.pbft.membership import Digest, Number, Value, digest_of
 from agreement.pbft.messages import (
-    AskVotes,
     Command,
     Follow,
-    Handover,
     Head,
-    LastVotes,
     Message,
     Reconfigure,
     ServerSet,
     Signature,
 )
-from replica_manager.byzantine.client_messages import ReadOffer
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.state_digest import PARTS_MAX
@@ -78,17 +74,17 @@ class StateWanted(Value, frozen=True, tag=121):
 
 
 class StateWantedFrom(StateWanted, frozen=True, tag=126):
-    """A command of version 2: like `StateWanted`, but only these servers take a snapshot."""
+    """A command like `StateWanted`, but only these servers take a snapshot."""
 
     donors: ServerSet = ()
 
 
 class DigestWanted(StateWantedFrom, frozen=True, tag=93):
-    """A command: `donors`, or all servers if it is empty, answer `DigestGiven`. Releases up to 0.3.0 ignore it."""
+    """A command: `donors`, or all servers if it is empty, answer `DigestGiven`."""
 
 
 class DigestGiven(Value, frozen=True, tag=94):
-    """The answer to the `DigestWanted` with this request number. Only a release that reads it can have asked."""
+    """The answer to the `DigestWanted` with this request number."""
 
     number: Number
     digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""
@@ -151,8 +147,7 @@ class StateFetched(Value, frozen=True, tag=124):
 class Stuck(Value, frozen=True, tag=125):
     """The operation with this sequence number keeps stopping the sender's domain, or the sender cannot try it.
 
-    With both flags, the sender has not skipped it yet, but promises never to execute it. Release 0.2.0 reads that as a
-    skip, which it would make in that situation anyway.
+    With both flags, the sender has not skipped it yet, but promises never to execute it.
     """
 
     sequence: Number
@@ -163,13 +158,13 @@ class Stuck(Value, frozen=True, tag=125):
 
 
 class Beacon(Value, frozen=True, tag=128):
-    """The sender's clock. It also shows that the sender reads the messages of version 2."""
+    """The sender's clock."""
 
     wall_us: Number
     lead_us: Number
     """The receiver's clock is at least this far ahead, according to its last beacon."""
-    are_all_upgraded: bool
-    """Whether the sender knows that all members read version 2."""
+    are_all_upgraded: bool = True
+    """Always true. A server of 0.5.0 requires the field."""
 
 
 class Cosigned(Value, frozen=True, tag=129):
@@ -191,7 +186,7 @@ class Vouch(Value, frozen=True):
 
 
 class Vouches(Value, frozen=True, tag=95):
-    """Results of selective execution, or none as a sign of life. Only on a link of `link_proof.VERSION_3`."""
+    """Results of selective execution, or none as a sign of life."""
 
     after: Number | None
     """The sender vouches for its operations after this sequence number. None if it vouches for none at present."""
@@ -213,10 +208,3 @@ PeerMessage = (
     | Vouches
 )
 """Everything that one server sends another."""
-
-
-def in_version_1(message: object) -> object | None:
-    """Return what a server or client of release 0.2.0 is sent instead of a message; None for nothing."""
-    if isinstance(message, Handover):
-        return message.unsigned
-    return None if isinstance(message, AskVotes | LastVotes | Beacon | Cosigned | Maintenance | ReadOffer) else message

@@ -166,8 +166,6 @@ class CoreStatus(msgspec.Struct, frozen=True):
     peers: dict[int, PeerStatus]
     wrong_clocks: dict[int, str]
     """The servers whose clocks are wrong, each with a sentence that says so."""
-    jobs_wait_for: tuple[int, ...]
-    """The peers for whose upgrade the periodic jobs wait."""
     reads_answered: int = 0
     reads_declined: int = 0
     """The unordered reads for which it has sent a result since this process started, and the others."""

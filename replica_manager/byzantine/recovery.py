@@ -482,11 +482,11 @@ class Recovery:
 
     # -- the fresh domain ------------------------------------------------------------------------------------------
 
-    def pump(self, *, is_donating: bool, are_all_upgraded: bool = False, may_daemons_run: bool = False) -> None:
+    def pump(self, *, is_donating: bool, may_daemons_run: bool = False) -> None:
         """Fill and feed the fresh domain, and let it serve once it has caught up.
 
-        `are_all_upgraded` says whether all servers read the commands of version 2. While `may_daemons_run`, no snapshot
-        is requested: its donors would undo their tentative runs, and so lose the daemons.
+        While `may_daemons_run`, no snapshot is requested: its donors would undo their tentative runs, and so lose the
+        daemons.
         """
         replacement, old, fresh = self._replacement, self._domains.serving, self._domains.fresh
         if replacement is None or fresh is None or fresh.power is Power.STARTING:
@@ -503,7 +503,7 @@ class Recovery:
             # In a split, the old domain's vote would bring back the state that the operator has decided against.
             trusts_self = not old.suspicion and not self.is_schedule_held
             donors: tuple[int, ...] = ()
-            if are_all_upgraded and not replacement.attempts and not fresh.hello.is_snapshot_concurrent:
+            if not replacement.attempts and not fresh.hello.is_snapshot_concurrent:
                 donors = choose_donors(self._context, has_state=old.has_state and not old.is_held and trusts_self)
             self.transfer = Transfer(
                 self._context, fresh, state_format, replacement.first_slot, trusts_self=trusts_self, donors=donors

@@ -1,12 +1,13 @@
 """The settings of `ByzantineCore`: those on which all servers must agree, and the local ones."""
 
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 import msgspec
 
 from agreement.pbft.context import Settings as AgreementSettings
-from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import OPERATOR, Membership, Value
+from agreement.pbft.messages import Handover
 from exec_wrapper.protocol.operator_requests import PREFIX
 from replica_manager.intake.http_head import HeadLimits
 from replica_manager.intake.http_payloads import is_one_request
@@ -79,7 +80,7 @@ class Settings:
     """For how long updates are collected, so that a passive server wakes and writes once for many slots."""
     dissent_interval_ms: int = 600_000
     """The least time between two replacements of a suspected or outvoted domain. A client may cause them."""
-    trust: Trust = field(default_factory=Trust)
+    trust: Sequence[Handover] = ()
     """What the key directory says about the epochs after the first."""
     accepts_loss: bool = False
     """Whether the operator lets this server vote with a log whose end may be missing."""

@@ -72,24 +72,18 @@ def init(settings: Settings) -> int:
 
 @keys.command()
 @config_option
-@click.option(
-    "--accept-unsigned",
-    is_flag=True,
-    help="For a cell whose keys release 0.2.0 has changed: accept changes without the operator's signature, until the "
-    "next `spare keys refresh`.",
-)
 @click.pass_obj
-def migrate(settings: Settings, accept_unsigned: bool) -> int:
+def migrate(settings: Settings) -> int:
     """Create the file `handovers` in a key directory that lacks it.
 
-    The Byzantine modes record each change of keys in that file, and do not start without it. Release 0.2.0 did not
-    write it. If yours was lost, prefer a copy, because a new file does not know which keys have been replaced.
+    The Byzantine modes record each change of keys in that file, and do not start without it. If yours was lost,
+    prefer a copy, because a new file does not know which keys have been replaced.
     """
     config = settings.load()
     if not fault_model(config.cell).has_membership:
         raise KeysError(f'a cell with mode = "{config.cell.mode}" has no handovers')
     directory = key_directory(config)
-    is_new = migrate_handovers(directory, accepts_unsigned=accept_unsigned)
+    is_new = migrate_handovers(directory)
     click.echo(f"{directory / HANDOVERS} {'created' if is_new else 'already exists'}")
     return ExitCode.OK
 

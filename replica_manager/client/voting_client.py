@@ -19,7 +19,7 @@ import random
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, Self
@@ -27,20 +27,15 @@ from typing import Protocol, Self
 import msgspec
 
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.epochs import Epochs, Trust
+from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership, client_name_of
 from agreement.pbft.messages import RANDOM_BYTES, AnyHandover, Command, Follow, Handover, Reconfigure
 from replica_manager.byzantine.client_messages import NAME_TAKEN, Ordered, Reads, ReadsRefused, ToClient
 from replica_manager.byzantine.link_proof import (
-    ALL_OF_VERSION_3,
+    CLIENT_PROTOCOL,
+    CLIENT_PROTOCOL_WITH_SEQUENCES,
     LENGTH,
     UNPROVEN_FRAME_BYTES_MAX,
-    VERSION_2,
-    VERSION_3,
-    VERSION_3_EARLY,
-    VERSION_3_EARLY_WITH_SEQUENCES,
-    VERSION_3_WITH_SEQUENCES,
-    WITH_SEQUENCES,
     LinkProof,
     frame_of,
     prove,
@@ -54,6 +49,7 @@ from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.version import TOO_OLD
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.event_loop import cancel_all
@@ -110,7 +106,7 @@ class Credentials:
     signer: Ed25519Signer
     tls: ssl.SSLContext
     directory: Path | None = None
-    trust: Trust = Trust()  # noqa: RUF009
+    trust: Sequence[Handover] = ()
 
     @classmethod
     def read(cls, directory: Path, name: str) -> Credentials:
@@ -127,7 +123,7 @@ class Credentials:
             raise signing_files.SigningFileError(f"the client {name} has no signing key in {place}", hint)
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.minimum_version, tls.check_hostname = ssl.TLSVersion.TLSv1_3, False  # the link proof names the server
-        tls.set_alpn_protocols([VERSION_3_EARLY, VERSION_3, VERSION_2])
+        tls.set_alpn_protocols([CLIENT_PROTOCOL])
         try:
             tls.load_cert_chain(signing_files.client_certificate(directory, name), password="")
             tls.load_verify_locations(directory / "authority.crt")
@@ -147,8 +143,6 @@ class Credentials:
 class _Link:
     writer: asyncio.StreamWriter
     binding: bytes
-    reads_version_2: bool
-    reads_version_3: bool = False
     proof: LinkProof | None = None
     """The server's last proof, if it is valid."""
     epoch: int = 0
@@ -202,13 +196,11 @@ class VotingClient:
         self._on_ordered, self._new_socket = on_ordered, new_socket
         self._payloads: dict[int, bytes] = {}
         if on_ordered is not None:
-            credentials.tls.set_alpn_protocols(
-                [VERSION_3_EARLY_WITH_SEQUENCES, VERSION_3_WITH_SEQUENCES, WITH_SEQUENCES, VERSION_2]
-            )
+            credentials.tls.set_alpn_protocols([CLIENT_PROTOCOL_WITH_SEQUENCES])
         self._credentials, self._addresses, self._on_note = credentials, dict(addresses), on_note
         self._frame_bytes_max = reply_bytes_max + UNPROVEN_FRAME_BYTES_MAX
         signatures = Signatures(credentials.signer)
-        self._epochs = Epochs(credentials.first, signatures, accepts_unsigned=credentials.trust.accepts_unsigned)
+        self._epochs = Epochs(credentials.first, signatures)
         self._memory = memory and memory / f"handovers-{credentials.first.cell_id.hex()[:16]}"
         self._load_handovers()
         self.core = VotingCore(
@@ -377,7 +369,7 @@ class VotingClient:
                     self._save_handovers()
 
     def _load_handovers(self) -> None:
-        if not all(map(self._epochs.restore, self._credentials.trust.handovers)):
+        if not all(map(self._epochs.restore, self._credentials.trust)):
             hint = "copy the file `handovers` again from the key directory of the operator's machine"
             raise signing_files.SigningFileError("a handover in the key directory is not certified", hint)
         if self._memory is None or not self._memory.exists():
@@ -458,8 +450,9 @@ class VotingClient:
         watch_server(connection)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
         session = writer.get_extra_info("ssl_object")
-        link = _Link(writer, session.get_channel_binding(), session.selected_alpn_protocol() is not None)
-        link.reads_version_3 = session.selected_alpn_protocol() in ALL_OF_VERSION_3
+        if session.selected_alpn_protocol() is None:
+            raise ConnectionError(f"it {TOO_OLD}")
+        link = _Link(writer, session.get_channel_binding())
         self._prove(link)
         return link
 
@@ -512,15 +505,11 @@ class VotingClient:
     def _judge(self, server: int, link: _Link) -> None:
         """Send the server the handovers that it lacks, and count it exactly while its proof fits the membership."""
         for handover in self._epochs.handovers[link.epoch :]:
-            link.send(frame_of(handover if link.reads_version_2 else handover.unsigned))
+            link.send(frame_of(handover))
         link.epoch = max(link.epoch, self.membership.epoch)
         if link.proof is None or not link.proof.fits(self.membership):
             self.core.on_lost(server, monotonic_ms())
         elif server not in self.core.connected:
-            if link.reads_version_3:
-                self.core.reads.current_servers.add(server)
-            else:
-                self.core.reads.current_servers.discard(server)
             self.core.on_connected(server, monotonic_ms())
             self._on_note(Noted("connected", server, ""))
 

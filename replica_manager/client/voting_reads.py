@@ -131,8 +131,6 @@ class VotingReads:
         self._retries: list[_Read] = []
         self._retries_end_ms = NEVER
         """When the reads that wait for another attempt are ordered instead."""
-        self.current_servers: set[int] = set()
-        """The servers whose links are of `link_proof.VERSION_3`. The caller maintains it."""
         self._offers: dict[int, tuple[bytes, ...]] = {}
         """The prefixes of each server that may be asked, fastest first."""
         self._prefixes: tuple[bytes, ...] = ()
@@ -155,7 +153,7 @@ class VotingReads:
 
     def maybe_open(self, token: int, payload: bytes, now_ms: float) -> bool:
         """Try an operation as a read. Return False if it must be ordered."""
-        if len(payload) > READ_BYTES_MAX and (len(payload) > LONG_READ_BYTES_MAX or not self._takes_long_reads()):
+        if len(payload) > LONG_READ_BYTES_MAX:
             return False
         if self._count >= OPEN_READS_MAX or now_ms < self._resume_ms:
             return False
@@ -184,15 +182,12 @@ class VotingReads:
     def _send(self, reads: list[_Read], now_ms: float) -> None:
         """Send reads in as many batches as their size requires, or give them up if no quorum can take them."""
         longest = max([len(read.payload) for read in reads])
-        if not self._quorum or (longest > READ_BYTES_MAX and not self._takes_long_reads()):
+        if not self._quorum:
             self._give_up(reads)
             return
         count = BATCH_BYTES_MAX // max(longest, READ_BYTES_MAX)
         for first in range(0, len(reads), count):
             self._launch(reads[first : first + count], now_ms)
-
-    def _takes_long_reads(self) -> bool:
-        return self.current_servers.issuperset(self._offers)
 
     def holds_writes(self, now_ms: float) -> bool:
         """Return whether operations should wait before they are ordered, so that later reads can pass them (F7)."""

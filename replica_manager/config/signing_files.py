@@ -10,7 +10,6 @@
 | `signing/sN/admit` | a public key in hexadecimal that has never begun a log; see `--admit` | that server |
 
 `NAME` is a client's name, `operator`, or `sN` for server `N`. Everyone also needs `authority.crt`.
-`handovers` is nil instead of a list if the cell's first handovers may be unsigned.
 """
 
 import os
@@ -19,7 +18,6 @@ from pathlib import Path
 
 import msgspec
 
-from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import AnyHandover, Handover, SignedHandover
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
@@ -84,35 +82,31 @@ def write_membership(directory: Path, membership: Membership) -> None:
     _write(directory / MEMBERSHIP, msgspec.json.encode(membership) + b"\n")
 
 
-def read_trust(directory: Path, first: Membership) -> Trust:
+def read_trust(directory: Path, first: Membership) -> list[Handover]:
     """Return the trusted handovers of the cell that began with `first`.
-
-    The servers of release 0.2.0 pass on no signature of the operator. A key directory that `migrate_handovers` has
-    opened to their handovers accepts unsigned ones, until the file ends with a signed one.
 
     Raises:
         SigningFileError: the file is missing, unreadable or damaged, or belongs to another cell.
     """
     if (trust := _stored_trust(directory, first)) is None:
-        hint = f"{_COPY_HINT}; if there is no copy, as with release 0.2.0, run `spare keys migrate` there"
+        hint = f"{_COPY_HINT}; if there is no copy, run `spare keys migrate` there"
         raise SigningFileError(f"{directory / HANDOVERS} is missing, or belongs to another cell", hint)
     return trust
 
 
-def migrate_handovers(directory: Path, *, accepts_unsigned: bool) -> bool:
-    """Begin the file of handovers, unless it records one of this cell already. Return whether it has changed.
+def migrate_handovers(directory: Path) -> bool:
+    """Begin the file of handovers, unless this cell has one already. Return whether it has changed.
 
     Raises:
         SigningFileError: the membership is missing, or a file is damaged or not writable.
     """
-    present = _stored_trust(directory, read_membership(directory))
-    if present is not None and (present.handovers or present.accepts_unsigned == accepts_unsigned):
+    if _stored_trust(directory, read_membership(directory)) is not None:
         return False
-    _write(directory / HANDOVERS, msgspec.msgpack.encode(None if accepts_unsigned else []))
+    write_handovers(directory, ())
     return True
 
 
-def _stored_trust(directory: Path, first: Membership) -> Trust | None:
+def _stored_trust(directory: Path, first: Membership) -> list[Handover] | None:
     """Return None if this cell has no file. Release 0.2.0 wrote none, and left that of a former cell in place."""
     file = directory / HANDOVERS
     try:
@@ -124,16 +118,23 @@ def _stored_trust(directory: Path, first: Membership) -> Trust | None:
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise SigningFileError(f"{file} is damaged: {error}", _COPY_HINT) from error
     if handovers is None:
-        return Trust(accepts_unsigned=True)
+        return []  # `spare keys migrate` of the releases 0.3.0 to 0.5.0 could write nil.
     if handovers and handovers[0].state.membership.cell_id != first.cell_id:
         return None
-    return Trust(handovers, bool(handovers) and not isinstance(handovers[-1], SignedHandover))
+    return handovers
+
+
+def has_unsigned_keys(directory: Path) -> bool:
+    """Return whether the operator has not signed the newest change of keys. Raises `SigningFileError`."""
+    if handovers := read_trust(directory, read_membership(directory)):
+        return not isinstance(handovers[-1], SignedHandover)
+    return (directory / HANDOVERS).read_bytes() == msgspec.msgpack.encode(None)
 
 
 def trusted_membership(directory: Path) -> Membership:
     """Return the newest membership that the key directory vouches for. Raises `SigningFileError`."""
     first = read_membership(directory)
-    handovers = read_trust(directory, first).handovers
+    handovers = read_trust(directory, first)
     return handovers[-1].state.membership if handovers else first
 
 

@@ -38,6 +38,10 @@ OLDEST_VERSION = 1
 """The oldest version that this release can use and read."""
 NEWEST_VERSION = 7
 """The newest version that this release supports."""
+PREVIOUS_RELEASE = "0.5.0"
+"""The only earlier release whose members and clients can work together with those of this one."""
+TOO_OLD = f"runs a release before {PREVIOUS_RELEASE}; upgrade it to {PREVIOUS_RELEASE} first"
+"""Why a link is refused. It follows the name of the other end."""
 
 
 class VersionRange(NamedTuple):

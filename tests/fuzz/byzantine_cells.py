@@ -58,7 +58,7 @@ from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.client.voting_core import Decided, Send, VotingCore, VotingSettings
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.requests import Outcome
-from tests.agreement.pbft.fake_signer import FakeSigner, key_of
+from tests.agreement.pbft.fake_signer import FakeSigner, key_of, unsigned
 from tests.agreement.pbft.recorded import recorded_attested_cell, recorded_cell
 from tests.replica_manager.byzantine.best_effort_cell import Domain as BestEffortDomain
 from tests.replica_manager.byzantine.lockstep import TICK_MS, Cell
@@ -209,7 +209,7 @@ def client_traffic(cell: Cell) -> list[Any]:
 
 def _handovers(cell: Cell) -> list[Any]:
     handovers = cell[0].core.context.agreement.epochs.handovers
-    return [*handovers, *(one.unsigned for one in handovers)]
+    return [*handovers, *(unsigned(one) for one in handovers)]
 
 
 def from_client(cell: Cell, count: int, message: Any) -> None:

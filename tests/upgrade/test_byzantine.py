@@ -39,7 +39,7 @@ def cell(make_cell: Callable[..., LiveCell], stored: Path, version: int) -> Live
     restore_cell(restored, stored / "cell")
     if version == 3:  # Release 0.2.0 kept no file of handovers.
         assert "spare keys migrate" in restored.spare("keys", "init")[2]
-        restored.ok("keys", "migrate", "--accept-unsigned")
+        restored.ok("keys", "migrate")
     return restored
 
 

@@ -187,7 +187,7 @@ def test_pbft_orders_reads_until_their_client_and_a_quorum_are_upgraded(
     cell = make_cell(cell=CELL, mode="pbft", byzantine={"clients": ["proxy", "new"]})
     cell.program = programs[3]
     cell.ok("cell", "up")
-    migrate_handovers(cell.paths.keys, accepts_unsigned=True)
+    migrate_handovers(cell.paths.keys)
 
     async def unordered_count(value: bytes) -> int:
         async with VotingClient.of(cell.config, "new") as client:

@@ -82,13 +82,14 @@ def current_membership(config: Config) -> Membership:
     """
     directory = key_directory(config)
     first = signing_files.read_membership(directory)
-    known = signing_files.read_trust(directory, first).handovers
+    known = signing_files.read_trust(directory, first)
     trusted = known[-1].state.membership if known else first
 
     def follow(server: int, client: ControlClient) -> list[Handover]:
-        epochs = Epochs(trusted, Signatures(Ed25519Signer()), accepts_unsigned=True)  # `believed` counts those
+        epochs = Epochs(trusted, Signatures(Ed25519Signer()))
         while data := client.call(Control.handover(epoch=epochs.membership.epoch, signed=True)):
-            if not epochs.accept(decoded(data, Handover, server, AnyHandover)):
+            # A server may have stored a handover without the operator's signature. `believed` counts those.
+            if not epochs.restore(decoded(data, Handover, server, AnyHandover)):
                 hint = f"if all servers do, {directory} is not the key directory of this cell"
                 raise InvalidAnswer(f"server {server} sent a handover that is not certified", hint)
         return epochs.handovers

@@ -226,7 +226,7 @@ def _change(
 def _memberships(config: Config, current: Membership) -> list[Membership]:
     """Return the memberships of all epochs up to `current`."""
     first = signing_files.read_membership(key_directory(config))
-    later = [handover.state.membership for handover in signing_files.read_trust(key_directory(config), first).handovers]
+    later = [handover.state.membership for handover in signing_files.read_trust(key_directory(config), first)]
     return [*[first, *later][: current.epoch], current]
 
 

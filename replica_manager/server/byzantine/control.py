@@ -172,11 +172,11 @@ class Methods:
     def handover(self, epoch: int, signed: bool = False) -> bytes:
         """Return the encoded handover that has ended `epoch`; empty if there is none.
 
-        It has the operator's signature only if `signed` is set, because release 0.2.0 cannot decode that.
+        `signed` has no effect. Commands send it because a server of 0.5.0 otherwise omits the operator's signature.
         """
         if (handover := self._core.handover(epoch)) is None:
             return b""
-        return msgspec.msgpack.encode(handover if signed else handover.unsigned)
+        return msgspec.msgpack.encode(handover)
 
     async def new_key(self) -> bytes:
         """Return the public half of a key that this server uses as soon as an epoch names it."""

@@ -23,30 +23,26 @@ from agreement.pbft.messages import Handover
 from replica_manager.byzantine.client_messages import (
     NAME_TAKEN,
     Confirmed,
-    EarlyReply,
     Ordered,
-    ReadContinues,
     ReadOffer,
     Reply,
     ToClient,
     ToServer,
 )
 from replica_manager.byzantine.link_proof import (
-    ALL_OF_VERSION_3,
+    CLIENT_PROTOCOL_WITH_SEQUENCES,
+    CLIENT_PROTOCOLS,
+    PEER_PROTOCOL,
     UNPROVEN_FRAME_BYTES_MAX,
-    VERSION_2,
-    VERSION_3_EARLY_WITH_SEQUENCES,
-    VERSION_3_WITH_SEQUENCES,
-    WITH_EARLY_REPLIES,
-    WITH_SEQUENCES,
     Admission,
     LinkProof,
     admission,
     prove,
 )
-from replica_manager.byzantine.messages import PeerMessage, Vouches, in_version_1
+from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.version import TOO_OLD
 from replica_manager.server.peers.connection import ConnectionOwner, PeerConnection
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.interface import PeerCounters
@@ -64,19 +60,20 @@ READ_AHEAD_BYTES = 256 * 1024
 class _Session(PeerLink):
     """A TLS session without a greeting. Its frames stay in `plain` until it is the link's turn."""
 
-    def __init__(self, context: ssl.SSLContext, *, is_dialer: bool) -> None:
+    def __init__(self, context: ssl.SSLContext, *, is_dialer: bool, is_of_client: bool) -> None:
         super().__init__(context, is_dialer=is_dialer, accept=cast(Callable[[str], MemberId], None), frame_bytes_max=0)
         self.plain = self._plain
-        self.identity, self.binding, self.reads_version_2 = "", b"", False
-        self.wants_sequences = self.reads_version_3 = self.reads_early_replies = False
+        self._protocols = CLIENT_PROTOCOLS if is_of_client else (PEER_PROTOCOL,)
+        self.identity = ""
+        self.binding = b""
+        self.wants_sequences = False
 
     def _greet(self) -> None:
         self.identity, self.binding = peer_identity(self._tls), self._tls.get_channel_binding() or b""
         protocol = self._tls.selected_alpn_protocol()
-        self.reads_version_3 = protocol in ALL_OF_VERSION_3
-        self.reads_early_replies = protocol in WITH_EARLY_REPLIES
-        self.reads_version_2 = self.reads_version_3 or protocol in (VERSION_2, WITH_SEQUENCES)
-        self.wants_sequences = protocol in (WITH_SEQUENCES, VERSION_3_WITH_SEQUENCES, VERSION_3_EARLY_WITH_SEQUENCES)
+        if protocol not in self._protocols:
+            raise LinkRefused(RefusalReason.VERSION, f"{self.identity} {TOO_OLD}")
+        self.wants_sequences = protocol == CLIENT_PROTOCOL_WITH_SEQUENCES
         self.is_open = True
 
     def _take_frames(self) -> list[bytes]:
@@ -96,7 +93,7 @@ class Link(PeerConnection):
         dialed: tuple[str, Address] | None = None,
     ) -> None:
         """`on_frame` is called when a frame waits. `dialed` is the name and address of a server that this one calls."""
-        self.session = _Session(context, is_dialer=dialed is not None)
+        self.session = _Session(context, is_dialer=dialed is not None, is_of_client=is_of_client)
         super().__init__(owner, self.session, HANDSHAKE_TIMEOUT_S)
         self._on_frame = on_frame
         self.is_of_client, self.dialed = is_of_client, dialed
@@ -232,11 +229,6 @@ class Links:
         """Return whether a server is connected under its current key."""
         return client_name_of(server) in self._named
 
-    def is_of_version_1(self, server: int) -> bool:
-        """Return whether a server is connected, and reads only the messages of release 0.2.0."""
-        link = self._named.get(client_name_of(server))
-        return link is not None and not link.session.reads_version_2
-
     @property
     def clients(self) -> list[str]:
         """The clients that are connected under their current keys."""
@@ -285,12 +277,6 @@ class Links:
             self.send(client, confirmed)
 
     def _post(self, link: Link, message: object) -> None:
-        if not link.session.reads_version_2 and (message := in_version_1(message)) is None:
-            return
-        if not link.session.reads_version_3 and type(message) in (ReadContinues, Vouches):
-            return
-        if type(message) is EarlyReply and not link.session.reads_early_replies:
-            return
         if self._encoded[0] is not message:
             self._encoded = (message, msgspec.msgpack.encode(message))
         link.post(self._encoded[1])
@@ -364,8 +350,6 @@ class Links:
             if link.must_fit and self._epochs.membership.epoch >= link.unfit_epoch:
                 link.end()  # The next link begins with a proof that can fit.
         elif link.name and link.is_of_client:
-            if self._membership.pairing.awaits and not link.session.reads_version_3:
-                raise LinkRefused(RefusalReason.PROTOCOL, "this client cannot wait for the standby; upgrade it")
             self._handler.on_client_message(link.name, message)
         elif link.name:
             self._handler.on_peer_message(_SERVER_IDS[link.name], message)

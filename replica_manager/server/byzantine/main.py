@@ -136,7 +136,7 @@ class _Assembly:
         settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
         trust = read_trust(self._paths.keys, first)
         if admits:
-            keys.admit(trust.handovers[-1].state.membership if trust.handovers else first)
+            keys.admit(trust[-1].state.membership if trust else first)
         settings = dataclasses.replace(settings, trust=trust, accepts_loss=accepts_loss, doubted_keys=log.doubted_keys)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
         core = ByzantineCore(

@@ -9,7 +9,7 @@ from functools import partial
 
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import client_name_of
-from replica_manager.byzantine.link_proof import ALL_OF_VERSION_3, VERSION_2, VERSION_3, WITH_SEQUENCES
+from replica_manager.byzantine.link_proof import CLIENT_PROTOCOLS, PEER_PROTOCOL
 from replica_manager.config.byzantine_rules import client_port
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import private_addresses
@@ -77,9 +77,7 @@ class Ports:
 
     def _context(self, *, is_dialer: bool) -> ssl.SSLContext:
         context = self._tls.context(is_dialer=is_dialer)
-        context.set_alpn_protocols(
-            [VERSION_3, VERSION_2] if is_dialer else [*ALL_OF_VERSION_3, WITH_SEQUENCES, VERSION_2]
-        )
+        context.set_alpn_protocols([PEER_PROTOCOL] if is_dialer else [*CLIENT_PROTOCOLS, PEER_PROTOCOL])
         return context
 
     def _accept(self, is_of_client: bool) -> asyncio.BaseProtocol:

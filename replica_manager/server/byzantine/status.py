@@ -115,9 +115,6 @@ class StatusSource:
         active, is_busy = _active_domains(status), self._slow.condition(self._core.running(), BUSY_MS) is not None
         yield from self._server.service_watch.outbox_warnings(active, is_retired=has_ended, is_busy=is_busy)
         yield from self._server.service_watch.store_warnings(_active_domains(status))
-        if old := [client_name_of(peer) for peer in status.jobs_wait_for if self._server.links.is_of_version_1(peer)]:
-            text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
-            yield Condition(Effect.WARNING, Kind.VERSION_HELD_BACK, text)
 
     def _judge(self, status: CoreStatus) -> Health:
         """Return the health of this server as a member. The first problem that keeps it from serving decides."""

@@ -55,6 +55,11 @@ def membership_of(
     return Membership(0, bytes(32), f, servers, named, key_of(OPERATOR), rules)
 
 
+def unsigned(handover: Handover) -> Handover:
+    """Return the handover without the operator's order."""
+    return Handover(handover.certificate, handover.state)
+
+
 def handover_of(former: Membership, successor: Membership, signer: Signer, slot: int = 1) -> Handover:
     """Return a handover with every signature for which `signer` has the key of `former`, the operator's included."""
     state = AgreementState(successor, epoch_slot=slot, slot=slot)

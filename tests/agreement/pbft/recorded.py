@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import AskVotes, Command, Commit, NewView
-from tests.agreement.pbft.fake_signer import membership_of
+from tests.agreement.pbft.fake_signer import membership_of, unsigned
 from tests.agreement.pbft.fake_tpm import attested
 from tests.agreement.pbft.lockstep import REBFT, SETTINGS, Cell
 
@@ -23,7 +23,7 @@ def recorded_cell() -> Cell:
     cell.isolated = set()
     cell.run(600)
     cell.send(1, [0], cell[1].context.history.decided(1))
-    cell.send(1, [0], cell[1].context.epochs.handovers[0].unsigned)
+    cell.send(1, [0], unsigned(cell[1].context.epochs.handovers[0]))
     cell.send(1, [0], AskVotes(1))
     cell.lose(Commit)
     cell.submit(b"open")

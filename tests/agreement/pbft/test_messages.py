@@ -73,11 +73,6 @@ def test_each_operation_of_each_batch_has_its_own_seed() -> None:
     assert len({head.seed(sequence) for head in heads for sequence in (1, 2, 2**62)}) == 6
 
 
-def test_the_unsigned_form_of_a_handover_lacks_only_the_order() -> None:
-    state = m.AgreementState(FIRST)
-    assert m.SignedHandover(CERTIFICATE, state, REQUEST).unsigned == m.Handover(CERTIFICATE, state)
-
-
 @pytest.mark.parametrize(
     ("sent", "meaning"),
     [

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from agreement.errors import StorageError
 from agreement.pbft import records
 from agreement.pbft.context import Settings
-from agreement.pbft.epochs import Trust
 from agreement.pbft.messages import (
     Checkpoint,
     Command,
@@ -28,7 +27,7 @@ from agreement.pbft.messages import (
 )
 from agreement.pbft.output import EpochBegan, SlotsSkipped
 from replica_manager.config.schema import ByzantineSection, LimitsSection, TimeoutsSection
-from tests.agreement.pbft.fake_signer import RULES, FakeSigner, handover_of, key_of, membership_of
+from tests.agreement.pbft.fake_signer import RULES, FakeSigner, handover_of, key_of, membership_of, unsigned
 from tests.agreement.pbft.solo import DIGEST, Solo
 
 
@@ -177,7 +176,7 @@ def test_a_peer_that_forwards_the_operations_of_a_server_is_reported() -> None:
 
 def test_a_new_log_starts_after_the_last_handover_that_the_operator_supplies() -> None:
     handovers = chain(Solo(), 3, 5, 7)
-    solo = Solo(trust=Trust(handovers))
+    solo = Solo(trust=handovers)
     assert solo.reported(SlotsSkipped) == [SlotsSkipped(handovers[-1].state)]
     solo.restart()
     assert (solo.context.epoch, solo.context.delivered_slot) == (3, 7)
@@ -187,13 +186,13 @@ def test_an_existing_log_enters_the_supplied_epochs_that_it_lacks_but_skips_no_s
     solo = Solo()
     handovers = chain(solo, 3, 5)
     solo.receive(0, handovers[0])
-    solo.restart(trust=Trust(handovers))
+    solo.restart(trust=handovers)
     assert (solo.context.epoch, solo.context.delivered_slot) == (2, 0)
 
 
 def test_a_supplied_handover_that_does_not_fit_is_refused() -> None:
     with pytest.raises(StorageError, match="trusted handover from epoch 0"):
-        Solo(trust=Trust(chain(Solo(), 3, 5)[1:]))
+        Solo(trust=chain(Solo(), 3, 5)[1:])
 
 
 def test_the_first_state_the_position_and_the_new_view_have_the_keys_that_released_logs_use() -> None:
@@ -213,13 +212,10 @@ def test_a_stored_handover_that_does_not_fit_is_refused() -> None:
 # -- epochs --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("trust", "expected"), [(Trust(), 0), (Trust(accepts_unsigned=True), 1)])
-def test_a_handover_without_the_order_of_the_operator_counts_only_if_that_is_allowed(
-    trust: Trust, expected: int
-) -> None:
-    solo = Solo(trust=trust)
-    solo.receive(0, chain(solo, 3)[0].unsigned)
-    assert (solo.context.epoch, solo.blamed) == (expected, [])
+def test_a_handover_without_the_order_of_the_operator_is_ignored() -> None:
+    solo = Solo()
+    solo.receive(0, unsigned(chain(solo, 3)[0]))
+    assert (solo.context.epoch, solo.blamed) == (0, [])
 
 
 def test_an_invalid_handover_is_reported() -> None:
@@ -239,21 +235,21 @@ def test_a_server_adds_the_order_from_the_batch_that_has_ended_the_epoch(proof: 
     assert solo.reported(EpochBegan) == [EpochBegan(handover.state.membership)]
 
 
-@pytest.mark.parametrize(("trust", "expected"), [(Trust(), 0), (Trust(accepts_unsigned=True), 1)])
-def test_a_server_that_has_adopted_the_last_slot_waits_for_a_signed_handover_if_it_needs_one(
-    trust: Trust, expected: int
-) -> None:
-    solo, handover = at_end_of_epoch(is_adopted=True, trust=trust)
+def test_a_server_that_has_adopted_the_last_slot_waits_for_a_signed_handover() -> None:
+    solo, handover = at_end_of_epoch(is_adopted=True)
     solo.receive(0, Stable(0, handover.certificate))
-    assert solo.context.epoch == expected
+    assert solo.context.epoch == 0
 
 
-def test_adopting_the_last_slot_of_an_epoch_lets_the_next_slot_be_adopted_at_once() -> None:
+def test_the_slot_after_an_adopted_end_of_an_epoch_is_adopted_only_with_the_signed_handover() -> None:
     twin, handover = at_end_of_epoch()
-    last, solo = twin.context.history.decided(1), Solo(trust=Trust(accepts_unsigned=True))
+    last, solo = twin.context.history.decided(1), Solo()
     assert last is not None
     solo.receive(0, Stable(0, handover.certificate))
     assert solo.replica.adopt(1, last.batch.head, b"")
+    assert not solo.replica.adopt(2, solo.batch().head, b"")
+    twin.receive(0, handover)
+    solo.receive(0, twin.context.epochs.handovers[0])
     assert solo.replica.adopt(2, solo.batch().head, b"")
 
 

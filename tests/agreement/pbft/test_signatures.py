@@ -10,7 +10,7 @@ from agreement.pbft.certificates import Signatures, joint_request, statement
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, Command, Kind, Reconfigure, Request, SignedHandover
-from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
+from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of, unsigned
 from tests.agreement.pbft.solo import Solo
 
 FIRST = membership_of()
@@ -101,10 +101,10 @@ def test_a_certificate_needs_a_quorum_of_distinct_valid_signatures() -> None:
     assert not any(solo.context.is_certified(Kind.COMMIT, replace(valid, signatures=one)) for one in flawed)
 
 
-def test_by_default_only_a_signed_handover_to_the_next_epoch_is_believed() -> None:
+def test_only_a_signed_handover_to_the_next_epoch_is_believed() -> None:
     epochs, second = Epochs(FIRST, everyone()), FIRST.successor()
     handover = handover_of(FIRST, second, everyone().signer, slot=7)
-    assert not epochs.is_next(handover.unsigned)
+    assert not epochs.is_next(unsigned(handover))
     assert not epochs.is_next(handover_of(second, second.successor(), everyone().signer))
     assert epochs.accept(handover)
     assert (epochs.first, epochs.membership) == (FIRST, second)

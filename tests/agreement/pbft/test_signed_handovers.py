@@ -16,8 +16,8 @@ ORDERED = handover_of(FIRST, WANTED, FakeSigner(*SERVER_KEYS, key_of(OPERATOR)))
 FORGED = handover_of(FIRST, STOLEN, FakeSigner(*SERVER_KEYS))
 
 
-def follower(*, accepts_unsigned: bool = False) -> Epochs:
-    return Epochs(FIRST, Signatures(FakeSigner()), accepts_unsigned=accepts_unsigned)
+def follower() -> Epochs:
+    return Epochs(FIRST, Signatures(FakeSigner()))
 
 
 def test_the_keys_of_all_servers_forge_no_handover() -> None:
@@ -35,8 +35,7 @@ def test_an_order_without_a_quorum_of_servers_ends_no_epoch() -> None:
     assert not follower().accept(handover_of(FIRST, WANTED, FakeSigner(*SERVER_KEYS[:2], key_of(OPERATOR))))
 
 
-def test_a_handover_of_release_0_2_0_counts_only_if_it_is_trusted_or_allowed() -> None:
+def test_an_unsigned_handover_counts_only_if_it_is_stored() -> None:
     unsigned = handover_of(FIRST, WANTED, FakeSigner(*SERVER_KEYS))
     assert not follower().accept(unsigned)
     assert follower().restore(unsigned)
-    assert follower(accepts_unsigned=True).accept(unsigned)

@@ -3,9 +3,9 @@
 import pytest
 
 from exec_wrapper.protocol.wire import NextPart
-from replica_manager.byzantine.messages import Beacon, StateOffer, StateWantedFrom
+from replica_manager.byzantine.messages import StateOffer, StateWantedFrom
 from tests.replica_manager.byzantine.lockstep import SETTINGS, Cell, Domain
-from tests.replica_manager.byzantine.transfers import hold_back, lose_disk, replaced
+from tests.replica_manager.byzantine.transfers import lose_disk, replaced
 
 ELECTION_MS = SETTINGS.agreement.election_ms
 
@@ -65,12 +65,9 @@ def test_the_cell_answers_during_a_long_snapshot(mode, count, f, number, is_lost
     assert cell[number].seen("replacement_retried") == []
 
 
-@pytest.mark.parametrize("cause", ["no state", "a server is down", "release 0.2.0"])
+@pytest.mark.parametrize("cause", ["no state", "a server is down"])
 def test_all_servers_are_asked_if_naming_donors_cannot_help(cause):
     cell = blocking_cell()
-    if cause == "release 0.2.0":
-        hold_back(cell, Beacon)
-        cell[1].core._jobs.are_all_upgraded = False
     if cause == "a server is down":
         cell[3].is_up = False
         cell.run(2 * ELECTION_MS)
@@ -79,7 +76,7 @@ def test_all_servers_are_asked_if_naming_donors_cannot_help(cause):
     else:
         cell[1].core.recover()
     cell.run_until(lambda: cell[1].seen("domain_replaced"), ELECTION_MS)
-    assert len(donors(cell)) == (4 if cause == "release 0.2.0" else 3)
+    assert len(donors(cell)) == 3
 
 
 @pytest.mark.parametrize("fault", ["withholds its offer", "offers another state", "crashes"])

@@ -282,13 +282,6 @@ def test_every_answer_gives_a_domain_the_whole_limit_again():
     assert core.status().has_state
 
 
-def test_a_server_that_is_no_founder_learns_from_beacons_that_its_peers_are_upgraded():
-    cell = Cell(is_founder=False)
-    cell.run(1000 + TICK_MS)
-    flags = [one.are_all_upgraded for sender, _, one in cell.sent if sender == 0 and isinstance(one, Beacon)]
-    assert flags == [False] * 3 + [True] * 3
-
-
 # -- domains -------------------------------------------------------------------------------------------------------
 
 

@@ -143,11 +143,8 @@ def test_quick_reads_are_not_gathered_because_of_detached_ones() -> None:
     assert len(cell[0].domain.detached) == 9
 
 
-def test_long_reads_go_only_to_servers_that_take_them_and_in_limited_batches() -> None:
+def test_long_reads_go_in_limited_batches() -> None:
     client, payload = ReadingCell("rebft").client, b"get a ".ljust(LONG_READ_BYTES_MAX)
-    client.reads.current_servers = {0, 1}
-    assert not client.reads.maybe_open(0, payload, 0)
-    client.reads.current_servers.add(2)
     assert not client.reads.maybe_open(0, payload + b" ", 0)
     assert all(client.reads.maybe_open(token, payload, 0) for token in range(10))
     assert [len(reads.payloads) for server, reads in client.take_output(0) if server == 0] == [8, 2]

@@ -11,7 +11,7 @@ from agreement.pbft.messages import JOINT_KIND, OPERATIONS_MAX, Command, Request
 from exec_wrapper.protocol.operator_requests import JOB, SCHEDULE, OperatorRequest
 from replica_manager.byzantine.client_messages import Result
 from replica_manager.byzantine.jobs import ASK_INTERVAL_US, JOB_SESSION, SCHEDULE_SESSION, SIGNATURES_KEPT, Jobs
-from replica_manager.byzantine.messages import Beacon, Cosigned
+from replica_manager.byzantine.messages import Cosigned
 from replica_manager.byzantine.replies import Replies
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
@@ -43,7 +43,7 @@ class Scheduling(Fed):
     def start(self):
         super().start()
         self.replies = Replies(self.context)
-        self.jobs = Jobs(self.context, self.replies, self.storage.scan, lambda: self.is_wrapped)
+        self.jobs = Jobs(self.context, self.replies, lambda: self.is_wrapped)
         self.listeners += [self.replies.on_delivered, self.jobs.on_delivered]
         self.jobs.on_domain_linked()
 
@@ -132,7 +132,7 @@ def test_a_server_signs_nothing_without_a_wrapped_service_its_state_and_a_key(ob
     if obstacle == "barred key":
         server.signer.bar(key_of(1))
     if obstacle == "not booted":
-        server.jobs = Jobs(server.context, server.replies, server.storage.scan, lambda: True)
+        server.jobs = Jobs(server.context, server.replies, lambda: True)
     else:
         server.jobs.on_domain_linked()
     assert server.signed() == []
@@ -251,35 +251,6 @@ def test_a_job_whose_results_were_dropped_no_longer_holds_up_the_next():
 
 
 # -- upgrades ------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("beacons", "waits_for"),
-    [({}, [0, 2, 3]), ({0: True, 2: False}, [3]), ({0: True, 2: True}, []), ({0: False, 2: False, 3: False}, [])],
-)
-def test_jobs_wait_until_all_peers_have_shown_their_upgrade_or_f_plus_one_vouch_for_it(beacons, waits_for):
-    server = Scheduling(is_founder=False)
-    for peer, has_seen_all in beacons.items():
-        server.jobs.on_beacon(peer, Beacon(0, 0, has_seen_all))
-    assert (server.jobs.holding_back, bool(server.signed())) == (waits_for, not waits_for)
-    server.settle()
-    server.start()
-    assert server.jobs.are_all_upgraded == (not waits_for)
-
-
-def test_a_founder_knows_that_all_are_upgraded_and_records_that_once():
-    server = Scheduling()
-    server.settle()
-    assert list(server.storage.scan(b"core/j", b"core/k")) == [(b"core/j", b"")]
-    server.start()
-    assert not server.replica.take_output().writes
-
-
-def test_a_service_without_jobs_waits_for_no_upgrade():
-    server = Scheduling(is_founder=False)
-    server.is_wrapped = False
-    server.jobs.on_domain_linked()
-    assert server.jobs.holding_back == []
 
 
 def test_a_server_without_peers_waits_for_nobody():

@@ -1,6 +1,5 @@
 """Rule K6: a periodic job runs once per interval, whatever `f` servers do."""
 
-from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -11,11 +10,10 @@ from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, Reconfigure, Request
 from exec_wrapper.protocol.operator_requests import RESTART_JOB
 from replica_manager.byzantine import jobs
-from replica_manager.byzantine.messages import Beacon, Cosigned
+from replica_manager.byzantine.messages import Cosigned
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of, membership_of
 from tests.replica_manager.byzantine.job_cell import runs, wrapped_cell
 from tests.replica_manager.byzantine.lockstep import Cell
-from tests.simulation.fake_storage import FakeStableStorage
 
 
 def restart(cell: Cell) -> None:
@@ -52,24 +50,6 @@ def test_runs_that_were_missed_merge_and_none_is_repeated_after_a_restart() -> N
     restart(cell)
     cell.run(400)
     assert (runs(cell, "often"), runs(cell, "seldom")) == (before, [22])
-
-
-def test_no_job_is_ordered_until_every_member_has_been_upgraded() -> None:
-    cell = wrapped_cell()
-    for server in cell.servers:
-        records = [one for one in server.storage.scan(b"", b"\xff") if one[0] != jobs.KEY]
-        server.storage, server.settings = FakeStableStorage(), replace(server.settings, is_founder=False)
-        server.storage.write([jobs.Put(*one) for one in records])
-    restart(cell)
-    cell.network = lambda sender, receiver, one: None if 3 in (sender, receiver) and isinstance(one, Beacon) else one
-    cell.run(3000)
-    assert (cell[0].core.status().delivered_slot, cell[0].core.status().jobs_wait_for) == (0, (3,))
-    cell.network = lambda _, __, one: one
-    cell.run(3000)
-    cell[3].is_up = False
-    count = len(runs(cell, "often"))
-    cell.run(2000)
-    assert len(runs(cell, "often")) == count + 2 > 2
 
 
 def test_only_f_plus_one_servers_of_this_epoch_can_speak_for_the_operator_and_never_command() -> None:

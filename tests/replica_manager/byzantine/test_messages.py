@@ -5,10 +5,8 @@ import pytest
 from msgspec.msgpack import decode, encode
 from msgspec.structs import asdict, replace
 
-from agreement.pbft.messages import AskVotes, Command, Handover, LastVotes, Reconfigure
+from agreement.pbft.messages import Command, Reconfigure
 from replica_manager.byzantine.messages import (
-    Beacon,
-    Cosigned,
     Manifest,
     PeerMessage,
     StateFetched,
@@ -16,12 +14,11 @@ from replica_manager.byzantine.messages import (
     StateWantedFrom,
     Stuck,
     Update,
-    in_version_1,
 )
 from replica_manager.byzantine.output import Boot
 from replica_manager.byzantine.reports import Report
 from replica_manager.protocol.state_digest import PARTS_MAX
-from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, membership_of
+from tests.agreement.pbft.fake_signer import membership_of
 
 DIGEST, FIRST = bytes(32), membership_of()
 MANIFEST = Manifest(1, 2, 3, 1, DIGEST, b"a" * 32 + b"b" * 32)
@@ -72,17 +69,6 @@ def test_all_releases_must_agree_on_the_largest_body_and_the_largest_extra(messa
 def test_a_manifest_has_a_bounded_number_of_parts(count):
     with pytest.raises(msgspec.ValidationError):
         decode(encode(replace(MANIFEST, parts=DIGEST * count)), type=Manifest)
-
-
-@pytest.mark.parametrize("message", [AskVotes(0), LastVotes(0), Beacon(0, 0, True), Cosigned(0, DIGEST, b"")])
-def test_release_0_2_0_is_not_sent_what_it_cannot_decode(message):
-    assert in_version_1(message) is None
-
-
-def test_release_0_2_0_gets_a_handover_without_the_order_and_other_messages_unchanged():
-    signed = handover_of(FIRST, FIRST.successor(), FakeSigner(*FIRST.client_keys.values()))
-    assert in_version_1(signed) == Handover(signed.certificate, signed.state) != signed
-    assert in_version_1(Stuck(1)) == Stuck(1)
 
 
 def test_a_domain_boots_with_its_full_share_of_the_processor_unless_another_one_serves():

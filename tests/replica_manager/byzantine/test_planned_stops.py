@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from replica_manager.byzantine.messages import in_version_1
 from replica_manager.protocol.maintenance import Maintenance
 from tests.replica_manager.byzantine.lockstep import Cell
 
@@ -41,10 +40,6 @@ def test_only_an_active_server_ends_the_rest_of_the_passive_ones() -> None:
     cell[1].cut_power()
     assert cell.is_answered(cell.submit(b"set a 1"))
     assert cell[0].core.status().passive == ()
-
-
-def test_release_0_2_0_is_not_sent_the_announcement() -> None:
-    assert in_version_1(Maintenance(is_on=True)) is None
 
 
 def test_a_reloaded_schedule_does_not_replace_all_domains_at_once() -> None:

@@ -10,6 +10,7 @@ from agreement.pbft.messages import Checkpoint, Commit, Fetched, LastVotes, Reco
 from exec_wrapper.protocol.operator_requests import PREFIX
 from replica_manager.byzantine.client_messages import (
     BATCH_READS_MAX,
+    LONG_READ_BYTES_MAX,
     OPEN_READS_MAX,
     READ_BYTES_MAX,
     ReadOffer,
@@ -17,7 +18,6 @@ from replica_manager.byzantine.client_messages import (
     vote_of,
 )
 from replica_manager.byzantine.domains import STEADY_FACTOR
-from replica_manager.byzantine.messages import in_version_1
 from replica_manager.byzantine.reads import MESSAGE_BYTES
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import ResultVote
@@ -136,7 +136,7 @@ def test_a_client_can_neither_choose_any_time_nor_speak_for_the_operator() -> No
 def test_large_replies_are_split_and_larger_ones_and_large_requests_are_ordered() -> None:
     cell = ReadingCell()
     assert cell.read(b"get a ".ljust(min(READ_BYTES_MAX, cell.first.rules.request_bytes_max))) == (b"old", True)
-    assert not cell.client.reads.maybe_open(0, b"get a ".ljust(READ_BYTES_MAX + 1), cell.now_ms)
+    assert not cell.client.reads.maybe_open(0, b"get a ".ljust(LONG_READ_BYTES_MAX + 1), cell.now_ms)
     for server in cell.servers:
         server.domain.rows |= {b"a": bytes(MESSAGE_BYTES), b"b": bytes(5 * MESSAGE_BYTES)}
     assert list(map(len, cell.ask(0, payloads=(b"get a",) * 2))) == [1, 1]
@@ -266,10 +266,6 @@ def test_a_late_server_cannot_avoid_its_rest_by_withdrawing_its_offer() -> None:
 def test_without_offers_every_read_is_ordered(settings: dict[str, Any]) -> None:
     cell = ReadingCell(**settings)
     assert (cell.read(), cell.asked) == ((b"old", False), [])
-
-
-def test_a_client_of_release_0_2_0_gets_no_offer() -> None:
-    assert in_version_1(ReadOffer(0, (b"GET ",))) is None
 
 
 @pytest.mark.parametrize("is_third_dead", [False, True])

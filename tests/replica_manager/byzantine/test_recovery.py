@@ -300,11 +300,11 @@ def test_a_server_names_itself_as_a_donor_only_with_a_sound_domain(change, donor
     server.hear_status(0, 2, 3, 4)
     vars(server.old).update(change)
     server.recovery.begin("a test")
-    server.link_fresh(are_all_upgraded=True)
+    server.link_fresh()
     assert StateWantedFrom.of(server.replica.pending[0].command).donors == donors
 
 
-@pytest.mark.parametrize("cause", ["an older release", "concurrent snapshots", "a second attempt"])
+@pytest.mark.parametrize("cause", ["concurrent snapshots", "a second attempt"])
 def test_no_donors_are_named_in_case_of(server, cause):
     server.recovery.begin("a test")
     if cause == "a second attempt":
@@ -312,8 +312,7 @@ def test_no_donors_are_named_in_case_of(server, cause):
         server.kill_fresh()
         server.wait(ELECTION_MS)
     server.hear_status(0, 2, 3)
-    options = {} if cause == "an older release" else {"are_all_upgraded": True}
-    server.link_fresh(hello(is_concurrent=cause == "concurrent snapshots"), **options)
+    server.link_fresh(hello(is_concurrent=cause == "concurrent snapshots"))
     assert StateWanted.of(server.replica.pending[0].command)
 
 

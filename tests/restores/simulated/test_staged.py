@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from agreement.pbft.epochs import Trust
 from images import build
 from images.catalog import open_image
 from replica_manager.admin.pki import cell_keys, keys
@@ -36,8 +35,8 @@ def delete_hidden(config, _report) -> None:
     former_state._delete(reversed(former_state._former_files(config)))
 
 
-def trust_without_handovers(*arguments) -> Trust:
-    return _stored_trust(*arguments) or Trust(accepts_unsigned=True)
+def trust_without_handovers(*arguments) -> list:
+    return _stored_trust(*arguments) or []
 
 
 def existing_image(_catalog, directory):

@@ -67,7 +67,7 @@ REMOVALS: dict[str, Removal] = {
     "old_domain_counts_for_new": edit(Recovery._reached_slot, "return min(", "return max("),
     "outvoted_domain_kept": edit(Recovery._maybe_begin, "if serving.is_outvoted and", "if False and"),
     "no_turns_of_dissenters": edit(Recovery._maybe_begin, " and self._is_dissent_turn()", ""),
-    "unsigned_handover": edit(Epochs.is_next, "self._accepts_unsigned or", "True or"),
+    "unsigned_handover": edit(Epochs.is_next, "isinstance(handover, SignedHandover) and", ""),
     "order_of_another_handover": edit(Epochs.restore, "not self._is_ordered(handover)", "False"),
     "operator_believes_one_server": edit(verdict.believed, "if count < needed and", "if False and"),
     "no_renewal": edit(membership_plan.plan_change, "len(others) < len(current.weights)", "False"),

@@ -97,7 +97,7 @@ class Intruder:
             proxy = VotingCore("alice", Epochs(known, signatures), signatures, VotingSettings(), lambda: 0)
             proxy.receive(host, handover, 0)
             require(proxy.membership == known, "no handover is forged", f"a proxy leaves epoch {known.epoch}")
-            is_certified = Epochs(known, signatures, accepts_unsigned=True).accept(handover)
+            is_certified = Epochs(known, signatures).restore(handover)
             shown = {host: [handover] if is_certified else []}
             believed = verdict.believed(shown, verdict.needed_count(known.f, known))
             require(not believed, "no handover is forged", f"the operator leaves epoch {known.epoch}")

@@ -4,7 +4,6 @@ The intruder's server lies, and may fall silent just after a turn has ordered it
 with the stolen keys when the host has been renewed.
 """
 
-from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import Membership, client_name_of
 from replica_manager.admin.byzantine import membership_plan
 from replica_manager.admin.host_recovery import Record, Renewal
@@ -94,7 +93,7 @@ class Rounds(Intruder):
         else:
             former.retire()
         self._machines[server] = machine = cell.add_machine(server, present.server_keys[server], is_founder=False)
-        machine.trust = Trust(list(self._operator.client.core.epochs.handovers))
+        machine.trust = list(self._operator.client.core.epochs.handovers)
         machine.start()
         self._subject = self._loaded_at = None
         self._remaining.discard(server)

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import Handover
 from replica_manager.byzantine.client_messages import ReadOffer
@@ -35,7 +34,7 @@ class SimulatedServer:
     """One machine. Twins, and a reinstalled server and its predecessor, are two machines with one id."""
 
     archive: UpdateSink | None = None
-    trust: Trust | None = None
+    trust: list[Handover] | None = None
     """The handovers that host recovery has put into its key directory."""
 
     def __init__(self, cell: Cell, own: int, address: str, key: bytes, *, is_founder: bool) -> None:

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import OPERATOR
 from replica_manager.admin.byzantine.verdict import believed
 from replica_manager.config import signing_files
@@ -32,17 +31,16 @@ def test_a_signed_handover_that_is_contradicted_needs_enough_servers() -> None:
     assert believed({0: [abandoned], 1: [SIGNED], 2: [SIGNED]}, 2) == [SIGNED]
 
 
-def test_a_key_directory_of_release_0_2_0_accepts_unsigned_handovers_until_it_has_a_signed_one(tmp_path: Path) -> None:
+def test_the_keys_count_as_unsigned_until_the_file_ends_with_a_signed_handover(tmp_path: Path) -> None:
     signing_files.write_membership(tmp_path, FIRST)
-    (tmp_path / HANDOVERS).unlink()
-    assert signing_files.migrate_handovers(tmp_path, accepts_unsigned=True)
-    assert signing_files.read_trust(tmp_path, FIRST) == Trust(accepts_unsigned=True)
-    signing_files.write_handovers(tmp_path, [UNSIGNED])
-    assert signing_files.read_trust(tmp_path, FIRST) == Trust([UNSIGNED], accepts_unsigned=True)
-    signing_files.write_handovers(tmp_path, [SIGNED])
-    assert signing_files.read_trust(tmp_path, FIRST) == Trust([SIGNED], accepts_unsigned=False)
-    assert not signing_files.migrate_handovers(tmp_path, accepts_unsigned=True)
-    assert signing_files.read_trust(tmp_path, FIRST) == Trust([SIGNED], accepts_unsigned=False)
+    assert not signing_files.has_unsigned_keys(tmp_path)
+    (tmp_path / HANDOVERS).write_bytes(b"\xc0")  # nil, as `spare keys migrate --accept-unsigned` of 0.5.0 left it
+    assert (signing_files.read_trust(tmp_path, FIRST), signing_files.has_unsigned_keys(tmp_path)) == ([], True)
+    for handover in (UNSIGNED, SIGNED):
+        signing_files.write_handovers(tmp_path, [handover])
+        assert not signing_files.migrate_handovers(tmp_path)
+        assert signing_files.read_trust(tmp_path, FIRST) == [handover]
+        assert signing_files.has_unsigned_keys(tmp_path) == (handover is UNSIGNED)
 
 
 @pytest.mark.parametrize("is_of_another_cell", [False, True])
@@ -53,13 +51,8 @@ def test_missing_handovers_are_an_error_until_they_are_migrated(tmp_path: Path, 
         signing_files.write_handovers(tmp_path, [SIGNED])
     with pytest.raises(signing_files.SigningFileError, match="handovers is missing"):
         signing_files.read_trust(tmp_path, first)
-    assert signing_files.migrate_handovers(tmp_path, accepts_unsigned=False)
-    assert signing_files.read_trust(tmp_path, first) == Trust([], accepts_unsigned=False)
-
-
-def test_a_new_cell_never_accepts_unsigned_handovers(tmp_path: Path) -> None:
-    signing_files.write_membership(tmp_path, FIRST)
-    assert not signing_files.read_trust(tmp_path, FIRST).accepts_unsigned
+    assert signing_files.migrate_handovers(tmp_path)
+    assert signing_files.read_trust(tmp_path, first) == []
 
 
 def test_a_damaged_file_of_handovers_is_an_error(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from agreement.pbft.membership import Value
 from replica_manager.admin.connections import client_context
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.signing_keys import ensure_membership
-from replica_manager.byzantine.link_proof import LENGTH, VERSION_2, LinkProof, frame_of
+from replica_manager.byzantine.link_proof import CLIENT_PROTOCOL, LENGTH, PEER_PROTOCOL, LinkProof, frame_of
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.config.byzantine_rules import client_port
 from replica_manager.config.key_files import member_files
@@ -57,8 +57,7 @@ async def dial(
     name: str,
     stack: contextlib.AsyncExitStack,
     *,
-    is_of_version_1: bool = False,
-    version: str = VERSION_2,
+    offers: list[str] | None = None,
 ) -> End:
     """Connect to server 0 with the certificate of a client or of `sN`."""
     keys = CellPaths.of(config).keys
@@ -69,8 +68,8 @@ async def dial(
         files = member_files(keys, MemberId.server(int(name[1:])))
         certificate, key, address = files.certificate, files.key, private_addresses(config)[MemberId.server(0)]
     context = client_context(certificate, key, keys / "authority.crt")
-    if not is_of_version_1:
-        context.set_alpn_protocols([version])
+    usual = CLIENT_PROTOCOL if name in config.byzantine.clients else PEER_PROTOCOL
+    context.set_alpn_protocols([usual] if offers is None else offers)
     end = End(*await asyncio.open_connection(*address, ssl=context))
     stack.callback(end.writer.transport.abort)
     return end

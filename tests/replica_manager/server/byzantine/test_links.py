@@ -9,11 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.pbft.membership import Copied, Pairing
-from agreement.pbft.messages import AskVotes, Fetch, LastVotes, Request
+from agreement.pbft.messages import AskVotes, Fetch, Request
 from replica_manager.byzantine.client_messages import (
     NAME_TAKEN,
     Confirmed,
-    EarlyReply,
     Ordered,
     Reply,
     Submit,
@@ -22,13 +21,11 @@ from replica_manager.byzantine.client_messages import (
 from replica_manager.byzantine.link_proof import (
     LENGTH,
     UNPROVEN_FRAME_BYTES_MAX,
-    VERSION_3,
-    VERSION_3_EARLY,
     LinkProof,
     frame_of,
     prove,
 )
-from replica_manager.byzantine.messages import Beacon, Cosigned, StateFetched, Vouches
+from replica_manager.byzantine.messages import StateFetched, Vouches
 from replica_manager.byzantine.replies import LOST
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.deploy.machine.loopback_ports import free_port
@@ -51,9 +48,9 @@ async def test_a_large_request_may_follow_the_proof_at_once(bench: Bench) -> Non
 
 
 @on_bench
-async def test_y4_a_client_learns_that_it_must_wait_before_any_reply_and_an_old_one_is_refused(bench: Bench) -> None:
+async def test_y4_a_client_learns_that_it_must_wait_before_any_reply(bench: Bench) -> None:
     handover = handover_of(bench.first, bench.first.successor(pairing=Pairing(awaits=bytes(32))), bench.signer)
-    old, new = await bench.join("other"), await dial(bench.config, "proxy", bench._stack, version=VERSION_3)
+    new = await dial(bench.config, "proxy", bench._stack)
     new.send(prove(bench.first, bench.signer, "proxy", new.binding), handover)
     await eventually(lambda: bench.epochs.handovers)
     reply = Reply(0, bytes(32), 0, (LOST,))
@@ -61,9 +58,6 @@ async def test_y4_a_client_learns_that_it_must_wait_before_any_reply_and_an_old_
     bench.flush()
     sent = [await new.receive(LinkProof | ToClient | Ordered) for _ in range(5)]
     assert [one for one in sent if not isinstance(one, LinkProof)] == [handover, Ordered(bytes(32), 7), reply]
-    old.send(Submit(Request("other", 0, 1, 0, (b"write",))))
-    await old.closed()
-    assert (bench.received, bench.logged("link_shut_out", "name")) == ([], ["other"])
 
 
 @on_bench
@@ -237,15 +231,12 @@ async def test_a_server_that_has_moved_is_found_through_the_file(bench: Bench) -
 
 
 @on_bench
-async def test_a_server_of_release_0_2_0_gets_only_messages_that_it_reads(bench: Bench) -> None:
-    old, handover = await dial(bench.config, "s1", bench._stack, is_of_version_1=True), bench.replace_key(3)
-    old.send(prove(bench.first, bench.signer, "s1", old.binding))
-    await old.receive()
-    await eventually(lambda: bench.links.is_of_version_1(1))
-    for message in (AskVotes(0), LastVotes(0), Beacon(1, 0, False), Cosigned(0, bytes(32), b""), handover):
-        bench.links.send("s1", message)
-    bench.flush()
-    assert await old.receive() == handover.unsigned != handover
+async def test_a_server_or_client_of_an_old_release_is_refused_with_the_missing_step(bench: Bench) -> None:
+    old = (("s1", []), ("s2", ["spare-pbft/2"]), ("proxy", ["spare-pbft/3", "spare-pbft/2"]))
+    for name, offers in old:
+        await (await dial(bench.config, name, bench._stack, offers=offers)).closed()
+    await eventually(lambda: len(bench.logged("peer_refused", "detail")) == len(old))
+    assert all(text.endswith("upgrade it to 0.5.0 first") for text in bench.logged("peer_refused", "detail"))
 
 
 @on_bench
@@ -288,17 +279,3 @@ async def test_a_server_that_has_missed_a_handover_takes_it_under_a_certificate_
     await owner.closed()
     await bench.join("s3", handover.state.membership)
     await eventually(lambda: bench.links.is_up(3))
-
-
-@on_bench
-async def test_only_a_client_that_has_asked_for_early_replies_gets_them(bench: Bench) -> None:
-    early, final = EarlyReply(0, 0, 1, bytes(32), bytes(32), 1, 0, ()), Reply(0, bytes(32), 0, ())
-    for name, version, expected in (("proxy", VERSION_3_EARLY, early), ("other", VERSION_3, final)):
-        end = await dial(bench.config, name, bench._stack, version=version)
-        end.send(prove(bench.first, bench.signer, name, end.binding))
-        await end.receive(LinkProof)
-        await eventually(lambda name=name: name in bench.links.clients)
-        for message in (early, final):
-            bench.links.reply_with_sequence(name, message, lambda _: 7)
-        bench.flush()
-        assert await end.receive(ToClient) == expected

@@ -161,7 +161,11 @@ _TABLE: dict[str, tuple[Removal, Canary]] = {
     ),
     "Y9_liar_ends_waiting": (
         together(
-            edit(Epochs.is_next, "self._accepts_unsigned or", "self.membership.pairing.awaits or"),
+            edit(
+                Epochs.is_next,
+                "isinstance(handover, SignedHandover)",
+                "(self.membership.pairing.awaits or isinstance(handover, SignedHandover))",
+            ),
             edit(Epochs.restore, "if not self._signatures", "if False and not self._signatures"),
         ),
         Canary("Y4: a reply waits", _CALM | {"ending": "", "primary": _LIARS}),
