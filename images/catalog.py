@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
 from images.manifest import (
@@ -25,9 +25,7 @@ from images.manifest import (
     read_manifest,
     stored_image_name,
 )
-
-if TYPE_CHECKING:  # A server that boots images does not load it.
-    from images.programs import Program
+lazy from images.programs import Program
 
 DIGEST_PREFIX_CHARACTERS_MIN: Final = 6
 CONTAINERS_DIRECTORY: Final = ".containers"

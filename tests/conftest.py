@@ -4,6 +4,7 @@ import contextlib
 import gc
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -21,6 +22,11 @@ settings.register_profile("default", deadline=None, print_blob=True)
 settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "default")
 settings.register_profile("quick", max_examples=25)  # for `make check`; otherwise like the loaded profile
+
+# A lazy name that is first used while a test has patched its source would keep the fake for all later tests. So this
+# process imports the project's modules at once, except those that need the optional libvirt.
+_PACKAGES = ("agreement", "benchmarks", "images", "replica_manager")
+sys.set_lazy_imports_filter(lambda _importer, name, _names: not name.startswith(_PACKAGES) or "libvirt" in name)
 
 # Simulations create many objects. At the default threshold, the garbage collector would scan them too often.
 gc.set_threshold(10_000)

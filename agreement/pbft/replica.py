@@ -46,6 +46,8 @@ from agreement.pbft.slots import Slots
 from agreement.pbft.state import Delivery
 from agreement.pbft.views import Views
 from agreement.pbft.voting import Roles, Voting
+lazy from agreement.pbft.attested.views import AttestedViews
+lazy from agreement.pbft.attested.voting import AttestedContext, AttestedRoles, AttestedSlots, AttestedVoting
 
 _OfOneEpoch = Forward | Prepare | Commit | Checkpoint | PrePrepare | Stable | ViewChange | NewView | Wishes
 
@@ -53,9 +55,6 @@ _OfOneEpoch = Forward | Prepare | Commit | Checkpoint | PrePrepare | Stable | Vi
 def _parts_of(first: Membership) -> tuple[type[Context], type[Slots], type[Roles], type[Voting], type[Views]]:
     if not first.is_attested:
         return Context, Slots, Roles, Voting, Views
-    from agreement.pbft.attested.views import AttestedViews
-    from agreement.pbft.attested.voting import AttestedContext, AttestedRoles, AttestedSlots, AttestedVoting
-
     return AttestedContext, AttestedSlots, AttestedRoles, AttestedVoting, AttestedViews
 
 

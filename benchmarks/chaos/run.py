@@ -34,6 +34,8 @@ from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.member_addresses import framed_address
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.system.processes import wait_for
+lazy from benchmarks.chaos.auction_databases import count_auction
+lazy from benchmarks.chaos.auction_load import AuctionLoad, AuctionSettings
 
 POLL_S = 0.1
 LOOK_S = 0.4
@@ -144,8 +146,6 @@ class _Run:
     def _make_load(self) -> Load:
         directory, part, config = self._settings.directory, self._schedule.load, self._cell.config
         if self._schedule.cell.service == "rubis":
-            from benchmarks.chaos.auction_load import AuctionLoad, AuctionSettings
-
             log = directory / "proxy.log"
             return AuctionLoad(
                 AuctionSettings(config.path, part.clients, part.think_time_scale, self._schedule.seed, log)
@@ -378,8 +378,6 @@ class _Run:
 
     def _count(self, domains: Sequence[str]) -> Mapping[str, Mapping[str, int]]:
         if self._schedule.cell.service == "rubis":
-            from benchmarks.chaos.auction_databases import count_auction
-
             return count_auction(self._cell.config, domains)
         return count_key_value(self._cell.config, domains)
 

@@ -25,6 +25,25 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
 from replica_manager.cli.output import console, print_json, progress, table
 from replica_manager.system.directories import data_directory
+lazy from benchmarks.byzantine.settings import ByzantineSettings
+lazy from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
+lazy from benchmarks.evaluation.run import Evaluation, RunSettings, native_driver
+lazy from benchmarks.faults.throughput import ThroughputSettings
+lazy from benchmarks.harness.figure import figure_lines, report_table
+lazy from benchmarks.harness.report import write_report
+lazy from benchmarks.lanes.run import LanesSettings, run_lanes_benchmark
+lazy from benchmarks.recovery.fresh_machine import FreshMachineSettings
+lazy from benchmarks.recovery.large_state import GrowthSettings, StateSettings
+lazy from benchmarks.recovery.restarts import RestartSettings
+lazy from benchmarks.recovery.session import DataSetSettings, SessionSettings
+lazy from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
+lazy from benchmarks.replicated_logs.plan import Sample
+lazy from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, etcd_figures, table_rows
+lazy from benchmarks.sites.in_cell import CellSettings, run_in_cell
+lazy from benchmarks.sites.outside_costs import run_outside
+lazy from benchmarks.sites.overhead import RATIO_MAX, run_overhead
+lazy from benchmarks.sql.run import SqlSettings, run_sql_benchmark
+lazy from benchmarks.stores.run import StoreSettings, run_store_benchmark
 
 
 @click.group()
@@ -81,9 +100,6 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
     hours. The same command resumes an interrupted run. A measurement that fails three times is skipped, and the exit
     code is 1. As root, each server gets its own networks, whose traffic is counted separately.
     """
-    from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
-    from benchmarks.evaluation.run import Evaluation, RunSettings, native_driver
-
     if choices["driver"] != "subprocess" and set(choices["data_sets"]) - {IMAGES_DATA_SET}:
         raise click.UsageError(
             f"images contain only the data set {IMAGES_DATA_SET}; use --driver subprocess for another one"
@@ -174,8 +190,6 @@ def agreement_command(directory: Path, output: str, **options: Any) -> None:
     round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and PySyncObj is in the
     extra `agreement-bench`. The defaults take half an hour. The same command resumes an interrupted run.
     """
-    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
-
     document = run_log_benchmark(LogSettings(directory.absolute(), **_chosen(options)), progress())
     _show_logs(document, output, directory)
 
@@ -196,12 +210,6 @@ def etcd_command(directory: Path, payload_bytes: int, shared_connection: bool, o
     Both run on loopback, tolerate one fault, and sync their logs before they acknowledge a write. Each client writes
     its own key. Needs the Debian package etcd-server. The same command resumes an interrupted run.
     """
-    from benchmarks.harness.figure import figure_lines
-    from benchmarks.harness.report import write_report
-    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
-    from benchmarks.replicated_logs.plan import Sample
-    from benchmarks.replicated_logs.rows import etcd_figures
-
     settings = LogSettings(
         directory.absolute(),
         systems=("cell", "etcd"),
@@ -219,8 +227,6 @@ def etcd_command(directory: Path, payload_bytes: int, shared_connection: bool, o
 
 
 def _show_logs(document: dict[str, Any], output: str, directory: Path, more: Iterable[str] = ()) -> None:
-    from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, table_rows
-
     settings = document["settings"]
     if output != "json":
         title = f"medians, rounds: {settings['rounds']}; ratios with their 95 % interval"
@@ -283,7 +289,6 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
     root; virtual machines take one to two hours. The exit code is 1 if a target is missed.
     """
     from benchmarks.faults.run import FaultBenchmark, FaultSettings, summary_lines
-    from benchmarks.faults.throughput import ThroughputSettings
 
     options = {name: value for name, value in options.items() if value != ()}
     if quick:
@@ -349,11 +354,7 @@ def recovery_command(directory: Path, images: Path, fresh: bool, output: str, **
 
     `fresh-machine` compares the time to restore a virtual machine with the time to boot it, whatever the driver.
     """
-    from benchmarks.recovery.fresh_machine import FreshMachineSettings
-    from benchmarks.recovery.large_state import GrowthSettings, StateSettings
-    from benchmarks.recovery.restarts import RestartSettings
     from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
-    from benchmarks.recovery.session import DataSetSettings, SessionSettings
 
     settings = RecoverySettings(
         directory.absolute(),
@@ -400,7 +401,6 @@ def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **nu
     The exit code is 1 if a request fails.
     """
     from benchmarks.byzantine.run import run_byzantine_benchmark, summary_lines
-    from benchmarks.byzantine.settings import ByzantineSettings
 
     parts = parts or tuple(part for part in PARTS if part not in ("reads", "fabric"))
     settings = ByzantineSettings(directory.absolute(), tuple(dict.fromkeys(parts)), **numbers)
@@ -428,8 +428,6 @@ def lanes_command(directory: Path, images: Path, names: tuple[str, ...], output:
     The workloads are reads that wait 50 ms, Django pages and the RUBiS browsing mix; the last two need root. The exit
     code is 1 if eight lanes miss a target.
     """
-    from benchmarks.lanes.run import LanesSettings, run_lanes_benchmark
-
     settings = LanesSettings(
         directory.absolute(), images.absolute(), tuple(dict.fromkeys(names or WORKLOADS)), **numbers
     )
@@ -491,8 +489,6 @@ def services_command(
     for name in load:
         if click.get_current_context().get_parameter_source(name) is not ParameterSource.DEFAULT:
             raise click.UsageError(f"--{name.replace('_', '-')} needs --cell")
-    from benchmarks.sites.overhead import RATIO_MAX, run_overhead
-
     results: dict[str, Any] = run_overhead(names or SERVICES, images.absolute(), rounds, directory, progress())
     if output != "json":
         columns = ("service", "requests", "alone ms", "wrapped ms", "ratio", "until idle", f"at most {RATIO_MAX}")
@@ -509,15 +505,10 @@ def services_command(
 def _measure_outside(
     names: tuple[str, ...], directory: Path, images: Path, rounds: int, output: str, load: dict[str, Any]
 ) -> int:
-    from benchmarks.harness.figure import report_table
-    from benchmarks.sites.in_cell import CellSettings
-
     if names:
         raise click.UsageError("--outside measures its own shop; remove --service")
     if find_spec("aiosmtpd") is None:
         raise click.UsageError("--outside needs an SMTP server; run `pip install 'spare-replication[bench]'`")
-    from benchmarks.sites.outside_costs import run_outside
-
     settings = CellSettings(directory.absolute() / "outside", images.absolute(), rounds, **load)
     document = run_outside(settings, progress())
     show(document, output, report_table(document), settings.directory)
@@ -527,9 +518,6 @@ def _measure_outside(
 def _measure_cells(
     names: tuple[str, ...], directory: Path, images: Path, rounds: int, output: str, load: dict[str, Any]
 ) -> int:
-    from benchmarks.harness.figure import report_table
-    from benchmarks.sites.in_cell import CellSettings, run_in_cell
-
     if others := [name for name in names if name not in CELL_SERVICES]:
         raise click.UsageError(f"--cell has no load for {others[0]}; choose {' or '.join(CELL_SERVICES)}")
     settings = CellSettings(directory.absolute() / "in-cell", images.absolute(), rounds, **load)
@@ -566,9 +554,6 @@ def sql_command(directory: Path, images: Path, output: str, **options: Any) -> i
     Both take turns under pgbench, and ratios are taken within each round. Needs root and the Debian package postgresql.
     The exit code is 1 if a target is missed, or if the cell has raised an alarm.
     """
-    from benchmarks.harness.figure import report_table
-    from benchmarks.sql.run import SqlSettings, run_sql_benchmark
-
     document = run_sql_benchmark(SqlSettings(directory.absolute(), images.absolute(), **_chosen(options)), progress())
     alarms = sorted({f"the cell was disturbed: {event['kind']}" for event in document["alarms"]})
     show(document, output, [*report_table(document), *alarms], directory)
@@ -600,9 +585,6 @@ def stores_command(directory: Path, images: Path, output: str, **options: Any) -
     Each case has two cells of child processes. Missing images are built. All cases but those of NFS need root. The exit
     code is 1 if a target is missed.
     """
-    from benchmarks.harness.figure import report_table
-    from benchmarks.stores.run import StoreSettings, run_store_benchmark
-
     settings = StoreSettings(directory.absolute(), images.absolute(), **_chosen(options))
     document = run_store_benchmark(settings, progress())
     show(document, output, report_table(document), directory)

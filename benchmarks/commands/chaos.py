@@ -4,10 +4,15 @@ from pathlib import Path
 from typing import Any
 
 import click
+lazy import msgspec
 
 from benchmarks.commands.options import directory_option, images_option, show
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import progress
+lazy from benchmarks.chaos.byzantine.faults import faults_of
+lazy from benchmarks.chaos.byzantine.run import ByzantineChaosSettings, run_byzantine_chaos
+lazy from benchmarks.chaos.run import ChaosSettings, run_chaos
+lazy from benchmarks.chaos.schedule import find_schedule, load_schedule
 
 
 @click.command()
@@ -60,11 +65,6 @@ def chaos(
         return
     if mode or faults:
         raise click.UsageError("--mode and --fault apply only to `spare chaos byzantine`")
-    import msgspec
-
-    from benchmarks.chaos.run import ChaosSettings, run_chaos
-    from benchmarks.chaos.schedule import find_schedule, load_schedule
-
     schedule = load_schedule(find_schedule(file))
     if seed is not None:
         schedule = msgspec.structs.replace(schedule, seed=seed)
@@ -78,9 +78,6 @@ def chaos(
 
 
 def _run_byzantine(mode: str | None, faults: tuple[str, ...], directory: Path, seed: int | None) -> dict[str, Any]:
-    from benchmarks.chaos.byzantine.faults import faults_of
-    from benchmarks.chaos.byzantine.run import ByzantineChaosSettings, run_byzantine_chaos
-
     if mode is None:
         raise click.UsageError("`spare chaos byzantine` needs --mode pbft or --mode rebft, or minbft or reminbft")
     if unknown := [name for name in faults if name not in faults_of(mode)]:

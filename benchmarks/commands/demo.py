@@ -13,6 +13,12 @@ from benchmarks.commands.options import directory_option, images_option
 from replica_manager.cli.options import choice_option, number_option, output_option
 from replica_manager.cli.output import print_json, progress
 from replica_manager.system.directories import DATA_VARIABLE
+lazy from benchmarks.demo.drivers import choose_driver, require_launcher
+lazy from benchmarks.demo.nfs import run_nfs_demo
+lazy from benchmarks.demo.postgresql import run_postgresql_demo
+lazy from benchmarks.demo.run import run_demo
+lazy from benchmarks.demo.settings import NFS, POSTGRESQL, RUBIS, TAMPERED, DemoSettings
+lazy from benchmarks.sites import demo_site
 
 
 @click.command()
@@ -70,13 +76,6 @@ def demo(
     With --service postgresql, a balance is falsified in one replica's database, and psql still gets the right one. With
     --service nfs, the same happens to a file, without further load. These two demos do not run in virtual machines.
     """
-    from benchmarks.demo.drivers import choose_driver, require_launcher
-    from benchmarks.demo.nfs import run_nfs_demo
-    from benchmarks.demo.postgresql import run_postgresql_demo
-    from benchmarks.demo.run import run_demo
-    from benchmarks.demo.settings import NFS, POSTGRESQL, RUBIS, TAMPERED, DemoSettings
-    from benchmarks.sites import demo_site
-
     if service in TAMPERED and choices["driver"] == "libvirt":
         raise click.UsageError("the demo cannot enter a virtual machine to falsify a row; use --driver lxc")
     _require_writable(directory.absolute())

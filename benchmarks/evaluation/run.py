@@ -23,6 +23,7 @@ from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import DATABASES
 from images.catalog import Catalog
 from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
+lazy from replica_manager.hypervisor.libvirt_selection import acceleration_chooser
 
 
 @dataclass(frozen=True)
@@ -136,8 +137,6 @@ def native_driver(images: Path, report: Report) -> Driver:
     Raises:
         ImageError: the image that provides the test guest's kernel cannot be built.
     """
-    from replica_manager.hypervisor.libvirt_selection import acceleration_chooser  # libvirt is optional
-
     image = Catalog(images).resolve(build_image(KEY_VALUE.image, images, report))
     choice = asyncio.run(acceleration_chooser("auto", images).explain(image.kernel))
     driver = driver_for(choice)

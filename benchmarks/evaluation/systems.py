@@ -26,6 +26,7 @@ from replica_manager.hypervisor.console import last_words
 from replica_manager.protocol.addresses import Address
 from replica_manager.records.processes import ProcessRecord
 from replica_manager.system.abilities import Ability, lacking
+lazy from replica_manager.deploy.machine.network.bridges import links
 
 # -- the interface ---------------------------------------------------------------------------------------------
 
@@ -357,7 +358,5 @@ def _end(process: subprocess.Popen[str]) -> None:
 
 
 def _switch_on_loopback() -> None:
-    from replica_manager.deploy.machine.network.bridges import links
-
     with links() as devices:
         devices.switch_on("lo")

@@ -24,6 +24,9 @@ from replica_manager.intake.http_listener import HttpListener
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.system.event_loop import run
+lazy from benchmarks.harness.native_rubis import START_TIME_US
+lazy from rubis_adapter.guest import ReplicaOfRubis
+lazy from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration
 
 REQUEST_BYTES_MAX = 1024 * 1024
 CONNECTIONS_MAX = 8192
@@ -114,10 +117,6 @@ def _serve_store(options: argparse.Namespace) -> None:
 
 
 def _serve_site(options: argparse.Namespace) -> None:
-    from benchmarks.harness.native_rubis import START_TIME_US
-    from rubis_adapter.guest import ReplicaOfRubis
-    from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration
-
     data, working = options.directory / "data", options.directory / "run"
     files = ServiceConfiguration(DatabaseKind.MARIADB, data, working, options.cache_mib, is_bound=True)
     replica = ReplicaOfRubis(files)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from benchmarks.harness.environment import python_command
 from benchmarks.harness.load.process import LoadProcess
@@ -32,10 +32,10 @@ from replica_manager.protocol.modes import BYZANTINE_MODES, ModeName, mode_of
 from replica_manager.protocol.status import Status
 from replica_manager.system.directories import data_directory
 from replica_manager.system.processes import wait_for
-
-if TYPE_CHECKING:
-    from images.catalog import Image
-    from replica_manager.services.site import Site
+lazy from images.build import build
+lazy from images.catalog import Catalog, Image
+lazy from replica_manager.cli.image import ProgressLine
+lazy from replica_manager.services.site import Site
 
 Driver = Literal["subprocess", "lxc", "libvirt"]
 Durability = Literal["sync", "async", "none"]
@@ -317,10 +317,6 @@ def build_image(recipe: str, images: Path, report: Report) -> str:
     Raises:
         ImageError: the image cannot be built.
     """
-    from images.build import build
-    from images.catalog import Catalog
-    from replica_manager.cli.image import ProgressLine
-
     report(f"image {recipe}: building it if needed")
     image_id = build(recipe, Catalog(images), ProgressLine().show).image_id
     report(f"image {image_id}")
@@ -329,8 +325,5 @@ def build_image(recipe: str, images: Path, report: Report) -> str:
 
 def build_site(site: Site, images: Path, report: Report) -> Image:
     """Like `build_image`, for a described service. Return the image."""
-    from images.catalog import Catalog
-    from replica_manager.cli.image import ProgressLine
-
     report(f"image {site.description.name}: building it, unless the catalog has it")
     return site.build(Catalog(images), ProgressLine().show)

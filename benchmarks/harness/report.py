@@ -11,6 +11,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+lazy import matplotlib.pyplot
+
 from replica_manager.system.release import install_command
 
 Report = Callable[[str], None]
@@ -72,8 +74,6 @@ def pyplot() -> Any:
     """
     if not can_plot():
         raise PlotUnavailable("the plot needs matplotlib")
-    import matplotlib.pyplot
-
     matplotlib.use("Agg")
     return matplotlib.pyplot
 

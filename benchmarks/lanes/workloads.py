@@ -15,6 +15,12 @@ from benchmarks.sites.flows import Article, visit
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from images.catalog import Catalog
 from replica_manager.services.site import open_site
+lazy from benchmarks.harness.native_rubis import DATA_SET, START_TIME_US, native_rubis
+lazy from rubis_adapter.client_emulator.replies import ReplyReader, judge
+lazy from rubis_adapter.client_emulator.transitions import load_mix
+lazy from rubis_adapter.client_emulator.visitor import Visitor
+lazy from rubis_adapter.population.data_sets import DATA_SETS
+lazy from rubis_adapter.tiers.service_processes import DatabaseKind
 
 RUBIS_REQUESTS = 500
 RUBIS_VISITORS = 10
@@ -71,21 +77,12 @@ def django(_directory: Path, images: Path, report: Report) -> Iterator[Workload]
 @contextmanager
 def rubis(directory: Path, _images: Path, report: Report) -> Iterator[Workload]:
     """The browsing mix without think times, on MariaDB."""
-    from benchmarks.harness.native_rubis import START_TIME_US, native_rubis
-    from rubis_adapter.tiers.service_processes import DatabaseKind
-
     report("rubis: creating the data set")
     with native_rubis(DatabaseKind.MARIADB, directory=databases_of(directory)) as site:
         yield Workload(lambda lanes: ProcessSource(tuple(site.command(f"l{lanes}-"))), _browse, START_TIME_US, 1.6)
 
 
 def _browse(send: Send) -> list[bytes]:
-    from benchmarks.harness.native_rubis import DATA_SET
-    from rubis_adapter.client_emulator.replies import ReplyReader, judge
-    from rubis_adapter.client_emulator.transitions import load_mix
-    from rubis_adapter.client_emulator.visitor import Visitor
-    from rubis_adapter.population.data_sets import DATA_SETS
-
     table, users = load_mix("browsing"), DATA_SETS[DATA_SET].users
     visitors = [Visitor(table, users, 1, number) for number in range(RUBIS_VISITORS)]
     reads: list[bytes] = []

@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+lazy from matplotlib.ticker import FormatStrFormatter
+
 from benchmarks.harness.load.results import SECOND_US
 from benchmarks.harness.report import pyplot, save_figure
 from benchmarks.recovery.phases import PHASES, boundaries_us
@@ -43,8 +45,6 @@ def _span(series: Mapping[str, Any], row: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def _draw(series: Mapping[str, Any], first: int, last: int, title: str, file: Path) -> Path:
-    from matplotlib.ticker import FormatStrFormatter
-
     figure, (above, below) = pyplot().subplots(2, 1, figsize=(12, 7), sharex=True, layout="constrained")
     rows = series["by_second"][first:last]  # Each has the replies, and the median and the highest latency.
     seconds = range(first, first + len(rows))

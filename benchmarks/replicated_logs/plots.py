@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+lazy from matplotlib.ticker import LogLocator, NullLocator, StrMethodFormatter
+
 from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
 
 STYLES: Mapping[str, Mapping[str, Any]] = {
@@ -68,8 +70,6 @@ def _plot(rows: Sequence[Mapping[str, Any]], title: str, stem: Path) -> list[Pat
 
 
 def _draw(axes: Any, rows: Sequence[Mapping[str, Any]], name: str) -> None:
-    from matplotlib.ticker import LogLocator, NullLocator, StrMethodFormatter
-
     ticks = sorted({row["outstanding"] for row in rows})
     axes.set(xscale="log", xlim=(ticks[0] / MARGIN, ticks[-1] * MARGIN))
     for system, style in STYLES.items():

@@ -16,6 +16,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+lazy import psycopg
+
 from benchmarks.harness.cell import (
     HEADER,
     MeasuredCell,
@@ -130,8 +132,6 @@ def _shop(place: Place) -> Store:
 def _sql(place: Place) -> Store:
     if find_spec("psycopg") is None:
         raise LoadFailed(f"the cases of the SQL service need psycopg ({install_command('rubis')})")
-    import psycopg
-
     site = open_site(SERVICE, Catalog(place.images))
     image = build_site(site, place.images, place.report).image_id
     name = f"sql-{directory_mark(place.directory)}"

@@ -45,6 +45,7 @@ from images.services.secrets import SALT, ensure_secrets
 from images.services.variable_files import is_variable_file
 from images.services.web_presets import setting_text, socket_address, web_tier
 from images.services.worker_presets import guest_daemons, guest_workers, runner_files
+lazy from exec_wrapper.adapters.sql.server import sql_server
 
 READ_METHODS: Final = ("GET", "HEAD")
 _SCRATCH: Final = ("/tmp", "/var/tmp")  # noqa: S108 - in the guest
@@ -331,8 +332,6 @@ def database_server(
     """
     settings = {name: setting_text(value) for name, value in database.settings.items()}
     if database.serve:
-        from exec_wrapper.adapters.sql.server import sql_server
-
         return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release, locale=database.locale)
     user, port = database.user or SERVICE_USER, tcp_port(kind, database, has_container)
     if kind == "postgresql":

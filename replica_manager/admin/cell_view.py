@@ -36,6 +36,8 @@ from replica_manager.records.events.wording import without_error_codes
 from replica_manager.records.processes import ProcessRecords, find_supervisor
 from replica_manager.records.replacement import Replacement
 from replica_manager.system.manual import locate_pages
+lazy from replica_manager.admin.byzantine.verdict import believed_status, judge_answers
+lazy from replica_manager.config.signing_files import trusted_membership
 
 if TYPE_CHECKING:
     from replica_manager.admin.byzantine.verdict import Verdict
@@ -357,9 +359,6 @@ def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -
 
 
 def _confirmed_view(config: Config, results: Mapping[int, Status | ControlError]) -> CellView:
-    from replica_manager.admin.byzantine.verdict import believed_status, judge_answers
-    from replica_manager.config.signing_files import trusted_membership
-
     remote = [member.number for member in servers_of(config) if not is_local(config, member)]
     keys = key_directory(config)
     is_readable = any(os.access(keys / name, os.R_OK) for name in (MEMBERSHIP, HANDOVERS))

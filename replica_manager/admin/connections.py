@@ -42,6 +42,7 @@ from replica_manager.protocol.control_roles import ADMIN, VIA, VIEWER
 from replica_manager.protocol.identifiers import member_name as title
 from replica_manager.system.certificate_fields import expiry_in, key_id
 from replica_manager.system.tcp import keep_alive
+lazy from replica_manager.admin.pki.operators import read_operator
 
 OPERATOR_VARIABLE = "SPARE_OPERATOR"
 """The environment variable that selects an operator's certificate, by name or by the path of its file."""
@@ -100,8 +101,6 @@ def own_role(config: Config) -> str:
     file = operator_file(config)
     if not os.path.exists(file):
         return ADMIN if any(is_local(config, member) for member in members_of(config)) else VIEWER
-    from replica_manager.admin.pki.operators import read_operator
-
     return read_operator(file).role
 
 

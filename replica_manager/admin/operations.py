@@ -25,6 +25,7 @@ from replica_manager.protocol.image_sets import image_set
 from replica_manager.protocol.restart_job import STOPPED
 from replica_manager.protocol.status import EndedRecovery, RollOut
 from replica_manager.records.processes import Reporter
+lazy from replica_manager.admin.byzantine import operations
 
 Result = Mapping[str, Any]
 STOP_LIMIT_S, STOP_POLL_S = 60.0, 0.3
@@ -92,8 +93,6 @@ def operations_of(config: Config) -> Operations:
     """Return the implementation for a cell."""
     if not fault_model(config.cell).liars_max:
         return trusted
-    from replica_manager.admin.byzantine import operations
-
     return operations
 
 

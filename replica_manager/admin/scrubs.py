@@ -13,6 +13,7 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.health import span_text
 from replica_manager.protocol.status import Status
+lazy from replica_manager.admin.host_recovery import window_of
 
 if TYPE_CHECKING:
     from replica_manager.admin.host_recovery import Window
@@ -81,8 +82,6 @@ def upkeep_of(view: CellView, now_s: float) -> Upkeep:
     upkeep = Upkeep(scrub, recovery, sorted({answer.scrub_not_covered for answer in answers} - {""}))
     if not rules.host_command:
         return upkeep
-    from replica_manager.admin.host_recovery import window_of
-
     return upkeep._replace(window=window_of(view, now_s))
 
 

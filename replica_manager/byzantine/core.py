@@ -72,6 +72,9 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.reasons import UNREQUESTED, WRAPPER_ERROR
 from replica_manager.protocol.state_digest import StateOrderError
+lazy from replica_manager.byzantine.early import EarlyExecution, EarlyFeed, EarlyJournal
+lazy from replica_manager.byzantine.selection.execution import Selection
+lazy from replica_manager.byzantine.selection.feed import SelectiveFeed, SelectiveJournal
 
 SYNC_OPERATIONS = 20_000
 """The domain syncs after this many operations, or after half the history. That bounds the replay after a power cut."""
@@ -672,13 +675,8 @@ def _execution_parts(
     if application.is_best_effort:
         return SettledJournal(replica.context, application, scan), TentativeFeed, BestEffort
     if settings.is_selective:
-        from replica_manager.byzantine.selection.execution import Selection
-        from replica_manager.byzantine.selection.feed import SelectiveFeed, SelectiveJournal
-
         return SelectiveJournal(replica.context.history.base), SelectiveFeed, Selection
     if settings.is_tentative:
-        from replica_manager.byzantine.early import EarlyExecution, EarlyFeed, EarlyJournal
-
         return EarlyJournal(replica.context.history.base), EarlyFeed, EarlyExecution
     return Journal(replica.context.history.base), Feed, Execution
 

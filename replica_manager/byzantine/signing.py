@@ -10,6 +10,8 @@ from functools import lru_cache
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+lazy from cryptography.hazmat.primitives import hashes
+lazy from cryptography.hazmat.primitives.asymmetric import ec, utils
 
 _load_public_key = lru_cache(maxsize=256)(Ed25519PublicKey.from_public_bytes)
 ATTESTATION_KEY_BYTES = 65
@@ -18,9 +20,6 @@ ATTESTATION_KEY_BYTES = 65
 @lru_cache(maxsize=64)
 def _quote_verifier(key: bytes) -> Callable[[bytes, bytes], None]:
     """Return a function that checks ECDSA with P-256 and SHA-256. It takes `r` and `s` with 32 bytes each, and data."""
-    from cryptography.hazmat.primitives import hashes
-    from cryptography.hazmat.primitives.asymmetric import ec, utils
-
     public, scheme = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), key), ec.ECDSA(hashes.SHA256())
 
     def verify(signature: bytes, data: bytes) -> None:

@@ -1,18 +1,20 @@
 """`spare version`, `spare completion` and `spare doctor`: this program and this machine."""
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import console, paragraph, print_json
+lazy from replica_manager.admin.checks.machine import check_machine
+lazy from replica_manager.cli.root import spare
+lazy from replica_manager.system.release import release
 
 
 @click.command()
 @output_option
 def version(output: str) -> None:
     """Show the version of this release."""
-    from replica_manager.system.release import release
-
     if output == "json":
         print_json({"version": release()})
     else:
@@ -23,10 +25,6 @@ def version(output: str) -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
     """Print the completion script of SHELL; for bash: eval "$(spare completion bash)"."""
-    from click.shell_completion import get_completion_class
-
-    from replica_manager.cli.root import spare
-
     script = get_completion_class(shell)
     assert script is not None, "click knows the shells that are offered"
     click.echo(script(spare, {}, "spare", "_SPARE_COMPLETE").source())
@@ -39,8 +37,6 @@ def doctor(output: str) -> int:
 
     The exit code is 1 if anything is missing that is not optional.
     """
-    from replica_manager.admin.checks.machine import check_machine
-
     checks = list(check_machine())
     if output == "json":
         print_json({"checks": [check._asdict() for check in checks]})

@@ -6,6 +6,10 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
 from replica_manager.cli.output import inert
 from replica_manager.cli.terminal import Terminal
+lazy from replica_manager.admin.commands import TIMEOUT_S
+lazy from replica_manager.admin.connections import connect, members_of
+lazy from replica_manager.deploy.machine.implementation import one_machine
+lazy from replica_manager.protocol.control_methods import Control
 
 
 @click.command()
@@ -25,8 +29,6 @@ def apply(settings: Settings, restarts_all: bool, timeout_s: float | None, yes: 
     The members reload the settings that allow it. For other settings, and after an upgrade of SPARE, they are restarted
     one at a time. The cell keeps serving, and raises no alarm. `spare deploy` does the same.
     """
-    from replica_manager.deploy.machine.implementation import one_machine
-
     one_machine(settings.load(), Terminal(settings, yes, dry_run)).apply(restarts_all=restarts_all, limit_s=timeout_s)
     return ExitCode.OK
 
@@ -43,10 +45,6 @@ def reload_command(kind: str) -> click.Command:
 
         If the file is invalid, or changes a setting that needs a restart, the member keeps all its former settings.
         """
-        from replica_manager.admin.commands import TIMEOUT_S
-        from replica_manager.admin.connections import connect, members_of
-        from replica_manager.protocol.control_methods import Control
-
         config = settings.load()
         members = [one for one in members_of(config) if (one.is_server, one.number) == (kind == "server", number)]
         if not members:

@@ -2,14 +2,12 @@
 
 import re
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from replica_manager.cli.options import not_empty
-
-if TYPE_CHECKING:
-    from replica_manager.state.backups.catalog import Target
+lazy from replica_manager.state.backups.catalog import Target
 
 _TIME = re.compile(
     r"(\d{4}-\d\d-\d\d|\d{8}(?=T))"
@@ -31,8 +29,6 @@ class Point(click.ParamType):  # type: ignore[type-arg]
     name = "TIME|SEQUENCE"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Target:
-        from replica_manager.state.backups.catalog import Target
-
         text = str(value).strip()
         if text.isascii() and text.isdigit() and len(text) < 19 and int(text):
             return Target(sequence=int(text))

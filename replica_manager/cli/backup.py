@@ -35,6 +35,7 @@ from replica_manager.state.backups.halted_backup import take_halted_backup
 from replica_manager.state.backups.writing import Outcome, take_backup, verify_backup
 from replica_manager.state.loading import Trial
 from replica_manager.system.errors import LogsIncomplete
+lazy from replica_manager.cli import backup_repository as repository
 
 CHECK_S = 60.0
 """With --schedule, the longest pause between two looks at the clock."""
@@ -117,8 +118,6 @@ def backup(
     if if_due and (reason := _reason_to_skip(config, rules, is_named=bool(directory))):
         return _show_skipped(reason, output)
     if is_init or updates or (rules.repository and not rules.directory):
-        from replica_manager.cli import backup_repository as repository
-
         if is_init or updates:
             return (
                 repository.initialize(config, output)

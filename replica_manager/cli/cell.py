@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,11 +16,22 @@ from replica_manager.cli.output import check_summary, console, print_json, table
 from replica_manager.cli.reconfigure import reconfigure
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.cli.terminal import Terminal, exit_code, findings_of
-
-if TYPE_CHECKING:
-    from images.manifest import Manifest
-    from replica_manager.admin.checks.diversity import Diversity, Software
-    from replica_manager.config.schema import Config
+lazy from images.errors import ImageError
+lazy from images.manifest import Manifest
+lazy from replica_manager.admin.checks.diversity import Diversity, Software, assess
+lazy from replica_manager.admin.checks.faults import fault_lines, faults_of
+lazy from replica_manager.admin.checks.preflight import disk_of
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.admin.local_catalog import local_catalog
+lazy from replica_manager.config.byzantine_rules import tolerance_of
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.hosts.front.check import front_findings
+lazy from replica_manager.deploy.machine.implementation import one_machine
+lazy from replica_manager.deploy.machine.procedures import start_cell, stop_cell
+lazy from replica_manager.deploy.machine.restart_plan import Restart
+lazy from replica_manager.deploy.machine.supervisor.supervisor import keep as run_supervisor
+lazy from replica_manager.deploy.machine.up import stored_config
+lazy from replica_manager.system import event_loop
 
 NAMES_SHOWN_MAX = 40
 """Maximum number of shared packages to list. `-o json` lists all."""
@@ -41,23 +52,16 @@ def check(settings: Settings, output: str) -> int:
     Reports all errors and warnings with line numbers. Warnings do not affect the exit code. A valid configuration also
     gets a diversity score, which is higher the less its replicas have in common.
     """
-    from replica_manager.admin.checks.faults import fault_lines, faults_of
-    from replica_manager.admin.fault_model import fault_model
-
     findings = findings_of(settings.path)
     errors = sum(finding.severity == "error" for finding in findings)
     config = None if errors else settings.load()
     if config is not None and config.front.is_enabled:
-        from replica_manager.deploy.hosts.front.check import front_findings
-
         findings = sorted([*findings, *front_findings(settings.path)], key=lambda finding: finding.line)
         errors = sum(finding.severity == "error" for finding in findings)
         config = None if errors else config
     diversity = None if config is None else diversity_of(config)
     tolerance = None
     if config is not None and fault_model(config.cell).has_membership:
-        from replica_manager.config.byzantine_rules import tolerance_of
-
         tolerance = tolerance_of(config)
     if output == "json":
         fields = ("severity", "line", "path", "message", "suggestion")
@@ -115,10 +119,6 @@ def up(
     With --import, every domain of a new cell loads the state in FILE and is verified against it before the start
     completes.
     """
-    from replica_manager.deploy.machine.implementation import one_machine
-    from replica_manager.deploy.machine.procedures import start_cell
-    from replica_manager.deploy.machine.restart_plan import Restart
-
     operator = Terminal(settings, yes, dry_run)
     config = one_machine(settings.load(), operator).prepared_config()
     require_restart_options(config, without, fresh=fresh, accept_loss=accept_loss)
@@ -141,9 +141,6 @@ def down(settings: Settings, purge: bool, runtime_dir: Path | None, yes: bool, d
     Removes its domains, networks and runtime files, even after its processes were killed. The persistent state is kept
     unless you pass --purge.
     """
-    from replica_manager.deploy.machine.implementation import one_machine
-    from replica_manager.deploy.machine.procedures import stop_cell
-
     operator = Terminal(settings, yes, dry_run)
     if runtime_dir is None:
         one_machine(settings.load(), operator).remove(purge=purge, left_out=())
@@ -165,9 +162,6 @@ def supervise(runtime_dir: Path) -> int:
     `spare deploy` starts this command in the background. The restart delay grows from 1 s to 30 s if a member keeps
     exiting. The supervisor also renews certificates. SIGTERM stops it and leaves the members running.
     """
-    from replica_manager.deploy.machine.supervisor.supervisor import keep as run_supervisor
-    from replica_manager.system import event_loop
-
     config = _config_in(runtime_dir)
     stop_heartbeat()
     return event_loop.run(run_supervisor(config))
@@ -181,8 +175,6 @@ cell.add_command(reconfigure)
 
 
 def _config_in(runtime_dir: Path) -> Config:
-    from replica_manager.deploy.machine.up import stored_config
-
     config = stored_config(runtime_dir.absolute())
     if config is None:
         raise click.BadParameter(f"no cell was started with {runtime_dir}", param_hint="--runtime-dir")
@@ -194,9 +186,6 @@ def _config_in(runtime_dir: Path) -> Config:
 
 def diversity_of(config: Config) -> Diversity:
     """Assess the diversity of a valid configuration, using the images and disks that this machine can see."""
-    from replica_manager.admin.checks.diversity import assess
-    from replica_manager.admin.checks.preflight import disk_of
-
     software = {server.id: _software(config, server.image) for server in config.server}
     second = {server.id: _software(config, server.second_image) for server in config.server if server.second_image}
     return assess(config, software, lambda directory: disk_of(Path(directory)), second)
@@ -224,10 +213,6 @@ def _software(config: Config, image: str) -> Software | None:
     """Return the packages of an image, or `None` if the cell uses no images or the local catalog lacks this one."""
     if config.hypervisor.driver == "subprocess":
         return None
-    from images.errors import ImageError
-    from replica_manager.admin.checks.diversity import Software
-    from replica_manager.admin.local_catalog import local_catalog
-
     catalog = local_catalog(config)
     try:
         found = catalog.resolve(image, is_fault_injection_allowed=config.fault_injection)

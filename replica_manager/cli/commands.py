@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
+lazy import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.cli.deploy import host_options, install_options
@@ -14,10 +15,21 @@ from replica_manager.cli.output import console, inert, print_json, progress, rep
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.terminal import Terminal, wrapped_progress
 from replica_manager.protocol.reasons import display_reason
-
-if TYPE_CHECKING:
-    from replica_manager.config.schema import Config
-    from replica_manager.deploy.interface import Options
+lazy from replica_manager.admin.cell_view import look_at_servers, no_server_responds
+lazy from replica_manager.admin.commands import UnknownDomain, order, resolve_all
+lazy from replica_manager.admin.drills import plan_drill, plan_lines, run_drill, summary_lines
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.admin.operations import operations_of, take_checkpoint
+lazy from replica_manager.admin.scrubs import check_disks, note_checkpoint, reporting_waits
+lazy from replica_manager.cli.host_recovery import recover_hosts
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.hosts.cell_file import Host
+lazy from replica_manager.deploy.hosts.deployment import replace_member
+lazy from replica_manager.deploy.interface import Options
+lazy from replica_manager.protocol.control_errors import RequestRefused
+lazy from replica_manager.protocol.control_methods import Control
+lazy from replica_manager.protocol.health import SERVES, Kind, span_text
+lazy from replica_manager.state.started_role import A_STANDBY, started_role
 
 RESOLVED_MAX = 10_000
 """Maximum number of requests per `resolve`, so that a typo cannot keep the cell busy for hours."""
@@ -72,8 +84,6 @@ def resolve(
         raise click.UsageError(f"--through must be from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
     config = settings.load()
     what = f"request {sequence}" if through is None else f"the open requests from {sequence} to {through}"
-    from replica_manager.admin.operations import operations_of
-
     operations = operations_of(config)
     if not confirm_plan(
         operations.resolve_plan(action, what), yes=yes, dry_run=dry_run, needs_answer=_IS_FINAL[action]
@@ -84,8 +94,6 @@ def resolve(
         where = f" on servers {', '.join(map(str, result['servers']))}" if "servers" in result else ""
         _print_result(output, f"{what}: {action}{where}", result)
         return ExitCode.OK
-    from replica_manager.admin.commands import resolve_all
-
     resolved = resolve_all(config, sequence, through, action, progress(), accepts_loss=accept_loss)
     document = {"sequence": sequence, "through": through, "action": action, "resolved": resolved}
     _print_result(output, f"{len(resolved)} of requests {sequence} to {through}: {action}", document)
@@ -106,9 +114,6 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
     config = settings.load()
     if not confirm_plan([f"make {domain} active"], yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
-    from replica_manager.admin.commands import order
-    from replica_manager.protocol.control_methods import Control
-
     _print_result(output, f"{domain} is active", order(config, Control.activate(domain=domain)))
     return ExitCode.OK
 
@@ -122,9 +127,6 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
 @click.pass_obj
 def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool, dry_run: bool) -> int:
     """Destroy DOMAIN and replace it with a new domain."""
-    from replica_manager.admin.commands import UnknownDomain
-    from replica_manager.admin.operations import operations_of
-
     config, confirm = settings.load(), partial(confirm_plan, yes=yes, dry_run=dry_run)
     try:
         result = operations_of(config).retire(config, domain, reason, confirm, progress())
@@ -172,8 +174,6 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, op
 
     Starts the server if necessary, on another host over SSH, and waits until it serves.
     """
-    from replica_manager.state.started_role import A_STANDBY, started_role
-
     config = settings.load()
     require_server(config, server_id)
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
@@ -214,9 +214,6 @@ def replace_command(kind: str) -> click.Command:
     def replace(
         settings: Settings, /, options: Options, number: int, host: str, yes: bool, dry_run: bool, **addresses: str
     ) -> int:
-        from replica_manager.deploy.hosts.cell_file import Host
-        from replica_manager.deploy.hosts.deployment import replace_member
-
         config, target = settings.load(), Host.parse(host)
         member = MemberId.server(number) if kind == "server" else MemberId.witness(number)
         if not dry_run:
@@ -272,8 +269,6 @@ def recover(
     """
     config = settings.load()
     if of_hosts:
-        from replica_manager.cli.host_recovery import recover_hosts
-
         if resilient or (servers and flags["schedule"]):
             raise click.UsageError("--hosts always compares the states, and --schedule always renews all servers")
 
@@ -283,8 +278,6 @@ def recover(
         return recover_hosts(settings, options, servers, limit_of, output, **flags)
     if servers or flags["schedule"] or flags["dry_run"] or options != type(options)():
         raise click.UsageError("--server, --schedule, --dry-run and the options for reaching hosts need --hosts")
-    from replica_manager.admin.operations import operations_of
-
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     operations, is_fixed = operations_of(config), bool(timeout_s)
     outcome = operations.recover(config, progress(), limit_s, is_resilient=resilient, is_fixed=is_fixed)
@@ -312,10 +305,6 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     replaces one that is damaged or outvoted. The exit code is 1 if a disk is damaged or the digests differ. Otherwise
     it is 3 if a check has failed, a domain was lost on the way, or a server lacks one.
     """
-    from replica_manager.admin.cell_view import look_at_servers
-    from replica_manager.admin.operations import take_checkpoint
-    from replica_manager.admin.scrubs import check_disks, note_checkpoint, reporting_waits
-
     config = settings.load()
     disks = check_disks(config, timeout_s)
     for domain, reason in disks.damaged.items():
@@ -375,10 +364,6 @@ def drill(
     the domain was replaced and no request failed or was refused. Ctrl-C withdraws the fault if it still can.
     """
     config = settings.load()
-    import msgspec
-
-    from replica_manager.admin.drills import plan_drill, plan_lines, run_drill, summary_lines
-
     order = plan_drill(config, kind, domain)
     plan = plan_lines(config, order)
     if dry_run and output == "json":
@@ -416,12 +401,6 @@ def accept(settings: Settings, output: str, yes: bool, dry_run: bool) -> int:
     clocks, it is set back to them. Times that the service has stored do not change. The exit code is 3 if a server did
     not respond.
     """
-    from replica_manager.admin.cell_view import look_at_servers, no_server_responds
-    from replica_manager.admin.fault_model import fault_model
-    from replica_manager.admin.operations import operations_of
-    from replica_manager.protocol.control_errors import RequestRefused
-    from replica_manager.protocol.health import SERVES, Kind, span_text
-
     config = settings.load()
     view = look_at_servers(config)
     if not view.answers:

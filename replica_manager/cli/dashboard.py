@@ -3,15 +3,15 @@
 import contextlib
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import stop_heartbeat
-
-if TYPE_CHECKING:
-    from replica_manager.protocol.addresses import Address
+lazy from replica_manager.api import tokens
+lazy from replica_manager.api.app import create_app, open_port, serve, url_of
+lazy from replica_manager.api.watcher import Watcher
+lazy from replica_manager.protocol.addresses import Address, parse_address
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 
@@ -43,10 +43,6 @@ def dashboard(
         raise click.UsageError("use --tls-certificate and --tls-key together")
     tls = (tls_certificate, tls_key) if tls_certificate and tls_key else None
     config, address = settings.load(), _parse_listen(listen)
-    from replica_manager.api import tokens
-    from replica_manager.api.app import create_app, open_port, serve, url_of
-    from replica_manager.api.watcher import Watcher
-
     directory = token_dir or tokens.default_directory(config.cell.name)
     with open_port(address, tls) as listening, contextlib.suppress(KeyboardInterrupt):
         by_role = tokens.load_tokens(directory)
@@ -65,8 +61,6 @@ def dashboard(
 
 def _parse_listen(text: str) -> Address:
     """Parse an address in which port 0 selects a free port."""
-    from replica_manager.protocol.addresses import parse_address
-
     try:
         return parse_address(text[:-1] + "1")._replace(port=0) if text.endswith(":0") else parse_address(text)
     except ValueError as error:

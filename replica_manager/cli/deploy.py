@@ -5,7 +5,7 @@ import json
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,10 +13,9 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options, require_servers
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.cli.terminal import Terminal, exit_code
-
-if TYPE_CHECKING:
-    from replica_manager.config.schema import Config
-    from replica_manager.deploy.interface import Options
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.hosts import controller
+lazy from replica_manager.deploy.interface import Options
 
 _FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 _LOGIN_OPTIONS = (
@@ -45,8 +44,6 @@ def host_options(function: Callable[..., int], offered: Sequence[Any] = _HOST_OP
 
     @functools.wraps(function)
     def collect(*arguments: Any, **values: Any) -> int:
-        from replica_manager.deploy.interface import Options
-
         if values["asks_sudo_password"]:
             stop_heartbeat()  # Ansible prompts on the terminal, and does not say when it has the answer
         names = ("package", "images", "ssh_user", "ssh_config", "asks_sudo_password")
@@ -121,8 +118,6 @@ def deploy(
     command again. The exit code is 3 if the cell runs, but needs attention.
     """
     if role_step:
-        from replica_manager.deploy.hosts import controller
-
         stop_heartbeat()  # the role would take the lines for a part of an error message
         click.echo(json.dumps(controller.answer(role_step, sys.stdin.buffer.read())))
         return ExitCode.OK

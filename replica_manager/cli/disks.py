@@ -20,6 +20,8 @@ from replica_manager.deploy.machine.former_state import hidden_state
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 from replica_manager.protocol.control_methods import Control
 from replica_manager.server.domains.disks import bytes_of, find_unused
+lazy from replica_manager.admin.byzantine.operations import require_service
+lazy from replica_manager.deploy.machine.implementation import one_machine
 
 NOT_RUNNING = "its server does not run"
 
@@ -77,8 +79,6 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
     if chosen and not confirm_plan([_step(disk) for disk in chosen], yes=yes, dry_run=dry_run):
         return ExitCode.OK
     if chosen and fault_model(config.cell).liars_max:
-        from replica_manager.admin.byzantine.operations import require_service
-
         require_service(config)  # otherwise these disks may be the last copies of the state
     kept = {disk["path"]: disk["kept_because"] for disk in found if disk not in chosen}
     for disk in chosen:
@@ -103,8 +103,6 @@ def put_back(settings: Settings, time: str, yes: bool, dry_run: bool) -> int:
     The logs and disks named *.former-cell-TIME become the cell's state again, and the present ones are kept in the same
     way. Use the cell file of that time. If the command is interrupted, repeat it.
     """
-    from replica_manager.deploy.machine.implementation import one_machine
-
     one_machine(settings.load(), Terminal(settings, yes, dry_run)).put_back(time)
     return ExitCode.OK
 

@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Any
 
 import click
+lazy from rich.text import Text
 
 from replica_manager.admin.audit.changes import Joins
 from replica_manager.admin.events.reader import EventQuery, follow_events, newest_of, read_events
@@ -149,7 +150,5 @@ def _print_line(start: str, severity: str, text: str, *, is_wrapped: bool) -> No
     if not sys.stdout.isatty():
         click.echo(head + text)
         return
-    from rich.text import Text
-
     styled = Text.assemble(f"{start}  ", state_text(severity), head[len(start) + 2 + len(severity) :])
     console().print(paragraph(text, styled) if is_wrapped else styled + text, soft_wrap=not is_wrapped)

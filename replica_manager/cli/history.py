@@ -2,7 +2,9 @@
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+lazy import time
+lazy from dataclasses import asdict
+lazy from datetime import datetime
 
 import click
 
@@ -12,12 +14,31 @@ from replica_manager.cli.output import console, inert, is_wide, print_json, repo
 from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.records.events.wording import counted
-
-if TYPE_CHECKING:
-    from replica_manager.admin.audit.changes import Change, Command, Generation
-    from replica_manager.admin.audit.verification import Verification, VerifiedLog
-    from replica_manager.config.schema import Config
-    from replica_manager.records.events.severity import Severity
+lazy from replica_manager.admin.audit.changes import (
+    Change,
+    Command,
+    Generation,
+    changes_of,
+    commands_of,
+    generations_of,
+)
+lazy from replica_manager.admin.audit.verification import (
+    Verification,
+    VerifiedLog,
+    read_chains,
+    read_witness_chains,
+    verify,
+)
+lazy from replica_manager.admin.disputes.collection import read_dispute
+lazy from replica_manager.admin.disputes.nfs_paths import search_in, with_paths
+lazy from replica_manager.admin.events.reader import newest_of
+lazy from replica_manager.admin.events.timeline import EVENTS_READ_MAX
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.admin.operations import explain_sequence, has_differing_votes, latest_dispute
+lazy from replica_manager.cli.event_view import EventListing, parse_since
+lazy from replica_manager.cli.explain_view import print_explanation
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.records.events.severity import Severity
 
 ANSWER_TIMEOUT_S = 10.0
 EVENTS_SHOWN = 50
@@ -62,11 +83,6 @@ def events(
     events of any severity; JSON includes witnesses only with --all. For a member on this machine that is down, events
     are read from its event file.
     """
-    from datetime import datetime
-
-    from replica_manager.admin.events.timeline import EVENTS_READ_MAX
-    from replica_manager.cli.event_view import EventListing, parse_since
-
     since_us = 0 if since is None else parse_since(since, datetime.now().astimezone())
     config = settings.load()
     require_servers(config, servers)
@@ -117,11 +133,6 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     Each audit log is a hash chain. --verify reports the first modified record of a log, missing records (also at the
     end), and positions in the agreed log at which servers contradict each other.
     """
-    from replica_manager.admin.audit.changes import changes_of, commands_of, generations_of
-    from replica_manager.admin.audit.verification import read_chains, read_witness_chains
-    from replica_manager.admin.events.reader import newest_of
-    from replica_manager.admin.fault_model import fault_model
-
     config = settings.load()
     if is_verified:
         return _verify(config, output)
@@ -155,14 +166,6 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     If the votes differ, it also shows the request line and the first differing bytes, with credentials masked. -o wide
     shows more of both.
     """
-    from dataclasses import asdict
-
-    from replica_manager.admin.disputes.collection import read_dispute
-    from replica_manager.admin.disputes.nfs_paths import search_in, with_paths
-    from replica_manager.admin.fault_model import fault_model
-    from replica_manager.admin.operations import explain_sequence, has_differing_votes, latest_dispute
-    from replica_manager.cli.explain_view import print_explanation
-
     config = settings.load()
     sequence = sequence or latest_dispute(config, ANSWER_TIMEOUT_S)
     found = explain_sequence(config, sequence, ANSWER_TIMEOUT_S)
@@ -252,10 +255,6 @@ def _claimed_by(servers: tuple[int, ...], needed: int) -> str:
 
 
 def _verify(config: Config, output: str) -> int:
-    import time
-
-    from replica_manager.admin.audit.verification import verify
-
     found = verify(config, time.time_ns() // 1000)
     if output == "json":
         document = {

@@ -5,9 +5,10 @@ import shutil
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy import msgspec
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image_approval import approve, history, keygen, revoke
@@ -18,13 +19,32 @@ from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.image_sets import images_in
 from replica_manager.system.directories import LOCAL, data_directory
 from replica_manager.system.manual import locate_pages
-
-if TYPE_CHECKING:
-    from images.catalog import Catalog, Image
-    from images.programs import Program
-    from images.progress import BuildProgress
-    from replica_manager.config.schema import Config
-    from replica_manager.services.verdict import Verdict
+lazy from images.build import build as build_image
+lazy from images.catalog import Catalog, Image
+lazy from images.containers import cache
+lazy from images.errors import ImageError
+lazy from images.programs import Program, list_programs, resolve_program, verify_program
+lazy from images.progress import BuildProgress
+lazy from images.recipe import VARIANT_SEPARATOR, recipe_names
+lazy from images.services.schema import DESCRIPTION_FILE, template_names
+lazy from replica_manager.admin.cell_view import look_at_servers
+lazy from replica_manager.admin.connections import is_all_local
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.admin.local_catalog import local_catalog
+lazy from replica_manager.cli.image_outdated import default_images, show_updates
+lazy from replica_manager.config.loader import load
+lazy from replica_manager.config.paths import CellPaths
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.catalog_users import other_users, require_known_images
+lazy from replica_manager.deploy.machine.former_state import require_settled
+lazy from replica_manager.deploy.machine.up import has_served
+lazy from replica_manager.hypervisor.boot_image import boot_image, open_catalog, runs_command
+lazy from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
+lazy from replica_manager.hypervisor.qemu.disk_overlay import backing_file
+lazy from replica_manager.protocol.control_errors import ControlUnavailable
+lazy from replica_manager.server.domains.disks import DomainStorage
+lazy from replica_manager.services.site import open_site
+lazy from replica_manager.services.verdict import Verdict
 
 DEFAULT_DIRECTORY = LOCAL / "images"
 """The image directory of a checkout. See `data_directory` for other places."""
@@ -67,10 +87,6 @@ def build(
     example service. Write ./NAME for a directory that has the name of a recipe. Without RECIPE, lists the recipes and
     examples.
     """
-    from images.build import build as build_image
-    from images.recipe import recipe_names
-    from images.services.schema import template_names
-
     if recipe is None:
         click.echo("recipes: " + ", ".join(recipe_names()))
         click.echo("services: " + ", ".join(template_names()))
@@ -87,8 +103,6 @@ def build(
     elif variant is not None:
         raise click.UsageError("A service description has no variants.")
     else:
-        from replica_manager.services.site import open_site
-
         catalog = site_catalog(settings, directory, place)
         site = open_site(place, catalog, settings.cell_files)
         built = site.build(catalog, ProgressLine().show, is_refresh=refresh, show_verdict=show_verdict)
@@ -109,8 +123,6 @@ def list_images(settings: Settings, directory: Path | None, output: str) -> int:
 
     Images with the same name are listed newest first.
     """
-    from images.programs import list_programs
-
     catalog = _catalog(settings, directory)
     documents = [*map(_document, catalog.list()), *map(_program_document, list_programs(catalog.directory))]
     if output == "json":
@@ -139,8 +151,6 @@ def list_images(settings: Settings, directory: Path | None, output: str) -> int:
 @click.pass_obj
 def show(settings: Settings, name: str, directory: Path | None, output: str) -> int:
     """Show the digest, sizes and origin of an image."""
-    import msgspec
-
     found = _catalog(settings, directory).resolve(name, is_fault_injection_allowed=True)
     document = {**_document(found), "disk_mib": found.manifest.disk_mib, "kernel": found.manifest.kernel_release}
     if (origin := found.manifest.container) is not msgspec.UNSET:
@@ -165,9 +175,6 @@ def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) 
 
     Verifies IMAGES, or all images if none is given. The exit code is 1 if an image is damaged.
     """
-    from images.errors import ImageError
-    from images.programs import Program, list_programs, verify_program
-
     catalog = _catalog(settings, directory)
     programs = list_programs(catalog.directory)
     named = {name: image for image in reversed(programs) for name in (image.name, image.image_id)}
@@ -205,8 +212,6 @@ def outdated(
     Without IMAGES, checks those that the cell runs, or else the newest one of each name. Fetches the package lists of
     this machine's Debian mirrors. The exit code is 3 if there is an update.
     """
-    from replica_manager.cli.image_outdated import default_images, show_updates
-
     catalog = _catalog(settings, directory)
     has_cell = directory is None and (settings.config_path is not None or Path(DEFAULT_FILE).exists())
     names = images or default_images(catalog, settings.load() if has_cell else None)
@@ -245,9 +250,6 @@ class ProgressLine:
 
 def _service_place(word: str) -> Path | str | None:
     """Return the description path or example name that `word` refers to, or `None` if it is a recipe name."""
-    from images.recipe import VARIANT_SEPARATOR, recipe_names
-    from images.services.schema import DESCRIPTION_FILE, template_names
-
     if word.partition(VARIANT_SEPARATOR)[0] in recipe_names():
         return None
     if "/" in word or word in (".", "..") or word.endswith(".toml") or Path(word, DESCRIPTION_FILE).exists():
@@ -257,9 +259,6 @@ def _service_place(word: str) -> Path | str | None:
 
 def site_catalog(settings: Settings, directory: Path | None, place: Path | str) -> Catalog:
     """Return a site's catalog: the one that the options name, or else that of the `spare.toml` next to the site."""
-    from replica_manager.admin.local_catalog import local_catalog
-    from replica_manager.config.loader import load
-
     if isinstance(place, Path) and directory is None and settings.config_path is None:
         cell_file = (place if place.is_dir() else place.parent) / DEFAULT_FILE
         if cell_file.is_file():
@@ -268,9 +267,6 @@ def site_catalog(settings: Settings, directory: Path | None, place: Path | str) 
 
 
 def _catalog(settings: Settings, directory: Path | None) -> Catalog:
-    from images.catalog import Catalog
-    from replica_manager.admin.local_catalog import local_catalog
-
     if directory is not None:
         return Catalog(directory.absolute())
     if settings.config_path is not None or Path(DEFAULT_FILE).exists():
@@ -319,11 +315,6 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     were deployed with this catalog. Cached container images that no remaining image was built from are deleted too,
     unless a build has used them in the last hour.
     """
-    from images.containers import cache
-    from replica_manager.deploy.catalog_users import other_users, require_known_images
-    from replica_manager.deploy.machine.former_state import require_settled
-    from replica_manager.hypervisor.boot_image import open_catalog, runs_command
-
     config = settings.load()
     require_settled(config)
     unused = [*(_unused_programs(config, keep) if runs_command(config) else unused_images(config, keep))]
@@ -354,10 +345,6 @@ def unused_images(config: Config, kept_count: int) -> list[Image]:
     Raises:
         OSError: a storage directory cannot be read, so it is unknown which images its disks need.
     """
-    from images.errors import ImageError
-    from replica_manager.hypervisor.boot_image import boot_image, open_catalog
-    from replica_manager.server.domains.disks import DomainStorage
-
     needed = _running_images(config)
     for server in config.server:
         for name in server.images:
@@ -376,15 +363,6 @@ def _unused_programs(config: Config, kept_count: int) -> list[Program]:
     Raises:
         ControlUnavailable: there is something to delete, but a server does not answer.
     """
-    from images.errors import ImageError
-    from images.programs import list_programs, resolve_program
-    from replica_manager.admin.cell_view import look_at_servers
-    from replica_manager.admin.connections import is_all_local
-    from replica_manager.admin.fault_model import fault_model
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.deploy.machine.up import has_served
-    from replica_manager.protocol.control_errors import ControlUnavailable
-
     catalog = Path(config.hypervisor.image_dir)
     programs = list_programs(catalog)
     # The programs are listed by name, newest first. One is old if the program `kept_count` places earlier has its name.
@@ -412,16 +390,11 @@ def _unused_programs(config: Config, kept_count: int) -> list[Program]:
 
 def _running_images(config: Config) -> set[str]:
     """Return the images that the cell runs. A replacement host gets them from this catalog."""
-    from replica_manager.admin.cell_view import look_at_servers
-
     view = look_at_servers(config)
     return {*images_in(*view.newest.images.values()), *(row.image for row in view.domains())}
 
 
 def _image_of(disk: Path) -> str:
     """Return the base image of an entry in a storage directory, or an empty string if the entry is not a disk."""
-    from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
-    from replica_manager.hypervisor.qemu.disk_overlay import backing_file
-
     base = base_of_container_disk(disk) if disk.is_dir() else backing_file(disk)
     return base.parent.name if base else ""

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
 
@@ -11,12 +11,17 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image_roll import show_roll_outs
 from replica_manager.cli.options import FunctionT, Settings, config_option, output_option, require_servers
 from replica_manager.cli.output import console, print_json, state_text, table, time_text
-
-if TYPE_CHECKING:
-    from images.approvals import Ledger, Statement
-    from replica_manager.admin.approvals import Copies
-    from replica_manager.config.schema import Config
-    from replica_manager.protocol.status import RollOut
+lazy from images.approval_files import sign_statement
+lazy from images.approval_key import make_key, read_key
+lazy from images.approvals import Ledger, Statement
+lazy from images.manifest import stored_image_name
+lazy from replica_manager.admin.approvals import Copies, gather_approvals
+lazy from replica_manager.admin.cell_view import look_at_servers, no_server_responds
+lazy from replica_manager.admin.local_catalog import local_catalog
+lazy from replica_manager.admin.trusted import roll_outs_of
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.protocol.control_errors import NoCertificate
+lazy from replica_manager.protocol.status import RollOut
 
 DEFAULT_KEY = "approval.key"
 
@@ -47,8 +52,6 @@ def keygen(settings: Settings, key_file: Path | None, output: str) -> int:
     Keep the private key off the cell's machines if possible. Add the public key to the cell's configuration; its
     servers then boot only approved images.
     """
-    from images.approval_key import make_key
-
     path = _key_path(settings, key_file)
     key = make_key(path)
     if output == "json":
@@ -70,8 +73,6 @@ def approve(settings: Settings, image: str, servers: tuple[int, ...], key_file: 
     `spare image roll` deploys the most recently approved image, so approve an older image again to return to it.
     Running servers on other hosts receive the approval at once.
     """
-    from replica_manager.admin.local_catalog import local_catalog
-
     config = settings.load()
     catalog = local_catalog(config)
     if not catalog.directory.is_dir():
@@ -108,9 +109,6 @@ def history(settings: Settings, output: str) -> int:
     Lists the newest approvals first and marks the image that each server would roll out. The exit code is 1 if an
     approval record is missing or was tampered with; no image boots in that case.
     """
-    from replica_manager.admin.cell_view import look_at_servers, no_server_responds
-    from replica_manager.admin.trusted import roll_outs_of
-
     config = settings.load()
     roll_outs = roll_outs_of(config)
     if not config.approval.public_key:
@@ -163,9 +161,6 @@ def _sign_statement(
     output: str,
 ) -> int:
     """Sign and store one approval or revocation, and print it."""
-    from images.approval_files import sign_statement
-    from images.approval_key import read_key
-
     config = settings.load()
     require_servers(config, servers)
     copies = _copies(config)
@@ -188,8 +183,6 @@ def _sign_statement(
 
 def _report_missed(missed: Mapping[int, Exception], *, is_urgent: bool) -> int:
     """Name the servers that lack the statement. That is normal before a cell is deployed, and without a certificate."""
-    from replica_manager.protocol.control_errors import NoCertificate
-
     for server, error in missed.items():
         click.echo(f"warning: not sent to server {server}: {error}", err=True)
     if missed:
@@ -199,8 +192,6 @@ def _report_missed(missed: Mapping[int, Exception], *, is_urgent: bool) -> int:
 
 
 def _approved_before(ledger: Ledger, image: str) -> tuple[str, str]:
-    from images.manifest import stored_image_name
-
     image_id = stored_image_name(image)
     found = {
         (one.image_name, one.manifest_digest)
@@ -235,8 +226,6 @@ def _newest(ledger: Ledger, config: Config, server: int) -> list[Statement]:
 
     If the configuration has an image name, that is the newest approval for the name.
     """
-    from images.manifest import stored_image_name
-
     newest = []
     for wanted in map(stored_image_name, next(one.images or ("",) for one in config.server if one.id == server)):
         is_name = any(one.image_name == wanted for one in ledger.statements)
@@ -276,8 +265,6 @@ def _servers_text(servers: Any) -> str:
 
 
 def _copies(config: Config) -> Copies:
-    from replica_manager.admin.approvals import gather_approvals
-
     if not config.approval.public_key:
         raise click.UsageError(
             "this cell boots images without approval: run spare image keygen and add the public key to "

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,10 +11,24 @@ from replica_manager.cli.options import Settings, config_option, not_empty, outp
 from replica_manager.cli.output import console, inert, print_json, progress, state_text, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.reasons import display_reason
-
-if TYPE_CHECKING:
-    from replica_manager.config.schema import Config
-    from replica_manager.protocol.status import RollOut
+lazy from images.programs import add_program
+lazy from images.services.schema import DESCRIPTION_FILE
+lazy from replica_manager.admin.commands import order
+lazy from replica_manager.admin.local_catalog import local_catalog
+lazy from replica_manager.admin.operations import images_to_roll, operations_of
+lazy from replica_manager.admin.trusted import halt_and_wait
+lazy from replica_manager.config.findings import ConfigError
+lazy from replica_manager.config.paths import CellPaths
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.machine.member_process import tail_of
+lazy from replica_manager.hypervisor.boot_image import runs_command
+lazy from replica_manager.protocol.control_methods import Control
+lazy from replica_manager.protocol.image_sets import images_in
+lazy from replica_manager.protocol.status import RollOut
+lazy from replica_manager.services.cell_gateway import confirmed_images
+lazy from replica_manager.services.description_check import load_description
+lazy from replica_manager.services.mixed_images import require_equal_votes
+lazy from replica_manager.state.standby.images import require_on_standby, roll_out_warning
 
 MARGIN_S = 600.0
 """Time allowed in addition to two boots per server, for state transfers and for proving votes under light load."""
@@ -62,11 +75,6 @@ def roll(
     require_servers(config, servers)
     if halt and (wanted or servers):
         raise click.UsageError("--halt applies to the whole roll-out and cannot be combined with --image or --server")
-    from replica_manager.admin.operations import images_to_roll, operations_of
-    from replica_manager.admin.trusted import halt_and_wait
-    from replica_manager.protocol.image_sets import images_in
-    from replica_manager.state.standby.images import require_on_standby, roll_out_warning
-
     limit_s = timeout_s or 2 * config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     if halt:
         if not confirm_plan(["restore the previous images"], yes=yes, dry_run=dry_run, needs_answer=False):
@@ -113,9 +121,6 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
     are retired, and the results and the data of the other domains take effect. That cannot be undone. The replacements
     boot IMAGE again, so roll out a corrected image afterwards.
     """
-    from replica_manager.admin.commands import order
-    from replica_manager.protocol.control_methods import Control
-
     config = settings.load()
     domains = order(config, Control.reject_image(image=image, dry_run=True))["domains"]
     plan = [f"discard the votes of {image}", *(f"retire {domain}, and discard its data" for domain in domains)]
@@ -129,22 +134,12 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
 
 
 def _require_equal_votes(config: Config, images: Mapping[int, str]) -> None:
-    from replica_manager.admin.local_catalog import local_catalog
-    from replica_manager.hypervisor.boot_image import runs_command
-    from replica_manager.protocol.image_sets import images_in
-    from replica_manager.services.cell_gateway import confirmed_images
-    from replica_manager.services.mixed_images import require_equal_votes
-
     if not runs_command(config):
         wanted = {image for one in images.values() for image in images_in(one)}
         require_equal_votes(local_catalog(config), confirmed_images(config), wanted)
 
 
 def _has_rules(cell_file: Path) -> bool:
-    from images.services.schema import DESCRIPTION_FILE
-    from replica_manager.config.findings import ConfigError
-    from replica_manager.services.description_check import load_description
-
     try:
         return load_description(cell_file.with_name(DESCRIPTION_FILE)).has_rules
     except ConfigError:
@@ -153,9 +148,6 @@ def _has_rules(cell_file: Path) -> bool:
 
 def _show_console(config: Config, reason: str) -> None:
     """Print the service's last output, if a warm-up has failed on this machine."""
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.deploy.machine.member_process import tail_of
-
     found = re.search(r"on (s\d+\.g\d+), the warm-up", reason)
     if found and (console := CellPaths.of(config).console(found[1])).exists():
         click.echo("\n".join(map(inert, tail_of(console).splitlines())), err=True)
@@ -173,10 +165,6 @@ def add(settings: Settings, name: str, directory: Path, output: str) -> int:
     Copies DIRECTORY into the catalog as the newest image called NAME. In `[service] command`, `{program}` expands to
     the copy. Running domains are unaffected until you run `spare image roll`.
     """
-    from images.programs import add_program
-    from replica_manager.admin.local_catalog import local_catalog
-    from replica_manager.hypervisor.boot_image import runs_command
-
     config = settings.load()
     if not runs_command(config):
         raise click.UsageError(

@@ -10,6 +10,9 @@ from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import driver_option
 from replica_manager.cli.placement import DEPLOY_STEPS, announce_front, placement_options, read_placement
+lazy from images.fabric_image import FABRIC_ORDERER
+lazy from replica_manager.deploy.hosts.new_cell import create_cell
+lazy from replica_manager.services.new_site import client_steps
 
 
 @click.command()
@@ -53,10 +56,6 @@ def init(
 
     For a compose project or a container image, use `spare service new`, which also takes --hosts.
     """
-    from images.fabric_image import FABRIC_ORDERER
-    from replica_manager.deploy.hosts.new_cell import create_cell
-    from replica_manager.services.new_site import client_steps
-
     if concurrent_writers and service != "postgresql":
         raise click.UsageError("--concurrent-writers needs --service postgresql")
     placement = read_placement(hosts, expose_metrics, mode, slot, domains, address, front_hosts, service, nfs_allow)

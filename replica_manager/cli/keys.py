@@ -31,6 +31,7 @@ from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import migrate_handovers
 from replica_manager.system.durable_files import replace_file
+lazy from replica_manager.admin.pki.signing_keys import ensure_membership
 
 TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
 _ROTATION_STEPS = (
@@ -64,8 +65,6 @@ def init(settings: Settings) -> int:
         f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {key_directory(config)}"
     )
     if fault_model(config.cell).has_membership:
-        from replica_manager.admin.pki.signing_keys import ensure_membership
-
         click.echo(f"cell id {ensure_membership(config, key_directory(config)).cell_id.hex()}")
     return ExitCode.OK
 

@@ -7,20 +7,25 @@ import sys
 from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy import msgspec
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, choice_option, config_option, output_option
 from replica_manager.cli.output import print_json, time_text
 from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 from replica_manager.cli.terminal import Terminal
-
-if TYPE_CHECKING:
-    from replica_manager.admin.logs.entries import LogEntry, LogQuery
-    from replica_manager.config.schema import Config
-    from replica_manager.records.events.severity import Severity
+lazy from replica_manager.admin.connections import members_of
+lazy from replica_manager.admin.logs.entries import DOMAIN, LogEntry, LogQuery
+lazy from replica_manager.admin.logs.journal import forward
+lazy from replica_manager.cli.event_view import parse_since
+lazy from replica_manager.config.paths import CellPaths
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.hosts.journals import journal_hint
+lazy from replica_manager.deploy.interface import Options
+lazy from replica_manager.records.events.severity import Severity
 
 ENTRIES_SHOWN, ENTRIES_MAX = 100, 100_000
 _COLOURS = {"warning": "yellow", "error": "red"}
@@ -75,9 +80,6 @@ def logs(
     Lines are merged by time, oldest first. On hosts they come from each host's journal, over SSH; a host that cannot
     be reached is named and left out. Control characters are escaped, and credentials are masked.
     """
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.deploy.interface import Options
-
     config = settings.load()
     if forward:
         return _forward(config, CellPaths.of(config).log_directory)
@@ -86,8 +88,6 @@ def logs(
     query, missing = _query(config, **filters), dict[str, str]()
 
     def on_host(host: str, failure: str) -> None:
-        from replica_manager.deploy.hosts.journals import journal_hint
-
         missing[host] = failure
         warning = f"warning: the journal of {host} cannot be read: {failure}\nhint: {journal_hint(failure)}"
         click.echo(warning if failure else f"the journal of {host} can be read again", err=True)
@@ -109,8 +109,6 @@ def logs(
 
 def _forward(config: Config, directory: Path) -> int:
     """Run the unit `spare-logs@`."""
-    from replica_manager.admin.logs.journal import forward
-
     if "STATE_DIRECTORY" not in os.environ:
         raise click.UsageError("--forward is only for the unit spare-logs@")
     stop_heartbeat()
@@ -130,10 +128,6 @@ def _query(
     until: str | None,
     text: str,
 ) -> LogQuery:
-    from replica_manager.admin.connections import members_of
-    from replica_manager.admin.logs.entries import DOMAIN, LogQuery
-    from replica_manager.cli.event_view import parse_since
-
     known, now = list(map(str, members_of(config))), datetime.now().astimezone()
     for member in members:
         if member not in known:
@@ -152,8 +146,6 @@ def _query(
 
 
 def _document(entry: LogEntry) -> dict[str, Any]:
-    import msgspec
-
     return msgspec.structs.asdict(entry)
 
 

@@ -4,13 +4,20 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
-if TYPE_CHECKING:
-    from replica_manager.config.schema import Config
-    from replica_manager.protocol.modes import ModeName
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.config.applied import APPLIED_VARIABLE, read_applied
+lazy from replica_manager.config.loader import load
+lazy from replica_manager.config.paths import CellPaths
+lazy from replica_manager.config.schema import CellSection, Config
+lazy from replica_manager.deploy.hosts.installed import installed_cells
+lazy from replica_manager.deploy.hosts.names import CELL_VARIABLE
+lazy from replica_manager.protocol.modes import ModeName
+lazy from replica_manager.records.home import recorded_home, require_no_copy, require_own_members, require_present
+lazy from replica_manager.system.required_mounts import require_mounted
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 DEFAULT_FILE = "spare.toml"
@@ -58,11 +65,6 @@ class Settings:
             ForeignDirectory: the command would change another cell, of which this one is a copy.
             UsageError: the running command does not apply in the cell's mode.
         """
-        from replica_manager.config.applied import APPLIED_VARIABLE, read_applied
-        from replica_manager.config.loader import load
-        from replica_manager.config.paths import CellPaths
-        from replica_manager.records.home import recorded_home, require_no_copy, require_own_members, require_present
-
         applied = os.environ.pop(APPLIED_VARIABLE, "")  # Child processes must not inherit it.
         config = read_applied(Path(applied)) if applied else load(self.path)
         if applied:
@@ -83,8 +85,6 @@ class DataPath(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path, or fail before the command does anything."""
-        from replica_manager.system.required_mounts import require_mounted
-
         if value == "":
             self.fail("the name is empty", param, ctx)
         require_mounted(Path(value))
@@ -99,9 +99,6 @@ def not_empty(_context: click.Context, _option: click.Parameter, value: str | No
 
 
 def _installed_file() -> Path | None:
-    from replica_manager.deploy.hosts.installed import installed_cells
-    from replica_manager.deploy.hosts.names import CELL_VARIABLE
-
     # A command that logs in to the hosts needs the workstation's file. It must not take a copy in the wrong directory.
     context = click.get_current_context(silent=True)
     if context is not None and "ssh_config" in context.params and context.params.get("of_hosts", True):
@@ -120,9 +117,6 @@ def _command_name(context: click.Context) -> str:
 
 def require_applicable(mode: ModeName) -> None:
     """Raise a usage error if the running command, or one of its options, does not apply in this mode."""
-    from replica_manager.admin.fault_model import fault_model
-    from replica_manager.config.schema import CellSection
-
     context = click.get_current_context(silent=True)
     if context is None:
         return

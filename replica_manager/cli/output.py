@@ -8,6 +8,12 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import click
+lazy from rich.console import Console
+lazy from rich.text import Text
+
+lazy from replica_manager.admin.hostile_text import safe_text
+lazy from replica_manager.cli.tables import FittedTable, Paragraph
+lazy from replica_manager.records.events.wording import without_error_codes
 
 SCHEMA = 1
 """Version of the JSON output. It changes when a key is removed or changes its meaning."""
@@ -25,7 +31,6 @@ def console() -> Any:
 
     It neither crops lines nor interprets markup, because strings may come from domains and clients.
     """
-    from rich.console import Console
 
     class Uncropped(Console):
         def print(self, *objects: Any, **options: Any) -> None:
@@ -59,8 +64,6 @@ def table(
         wide: the headings of minor columns, which only `-o wide` shows.
         optional: the headings of columns to leave out, the last one first, if the table is too wide.
     """
-    from replica_manager.cli.tables import FittedTable
-
     shown = [index for index, heading in enumerate(columns) if heading not in wide or is_wide()]
     cells = [[_cell(row[index] if index < len(row) else "") for index in shown] for row in rows]
     return FittedTable([columns[index] for index in shown], cells, inert(title), right, is_wide(), optional)
@@ -68,29 +71,21 @@ def table(
 
 def paragraph(text: Any, prefix: Any = "") -> Any:
     """Return a string or `Text` for `console().print`, escaped, and wrapped at spaces below the end of `prefix`."""
-    from replica_manager.cli.tables import Paragraph
-
     return Paragraph(_cell(text), _cell(prefix))
 
 
 def print_service_output(data: bytes | str) -> None:
     """Print what a service wrote: escaped on a terminal, and unchanged into a file or pipe."""
-    from replica_manager.admin.hostile_text import safe_text
-
     click.echo(safe_text(data.expandtabs(), multiline=True) if sys.stdout.isatty() else data, nl=False)
 
 
 def report_missing(member: object, error: Exception | str) -> None:
     """Tell on standard error that the output lacks a member."""
-    from replica_manager.records.events.wording import without_error_codes
-
     click.echo(inert(without_error_codes(f"{member}: unknown: {error}")), err=True)
 
 
 def inert(text: object, *, multiline: bool = False) -> str:
     """Return `text` with escapes for control and invisible characters. Use it for all text from domains and clients."""
-    from replica_manager.admin.hostile_text import safe_text
-
     return safe_text(str(text), multiline=multiline)
 
 
@@ -118,8 +113,6 @@ _COLOURS = {
 
 def state_text(state: str) -> Any:
     """Return a state or role with its colour."""
-    from rich.text import Text
-
     return Text(inert(state), style=_COLOURS.get(state, ""))
 
 
@@ -180,8 +173,6 @@ def time_text(at_us: int) -> str:
 
 
 def _cell(value: Any) -> Any:
-    from rich.text import Text
-
     if isinstance(value, Text):
         return value if inert(value.plain) == value.plain else Text(inert(value.plain), value.style)
     if value is None:

@@ -1,13 +1,11 @@
 """The options of `spare init` and `spare service new` that say where a new cell runs."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from replica_manager.cli.options import FunctionT, choice_option, number_option
-
-if TYPE_CHECKING:
-    from replica_manager.deploy.hosts.new_cell import NewFront, Placement
+lazy from replica_manager.deploy.errors import DeployError
+lazy from replica_manager.deploy.hosts.cell_file import Host
+lazy from replica_manager.deploy.hosts.new_cell import NewFront, Placement
 
 DEPLOY_STEPS = ("spare deploy --dry-run", "spare deploy")
 _OPTIONS = (
@@ -64,10 +62,6 @@ def read_placement(
     nfs_allow: tuple[str, ...] = (),
 ) -> Placement:
     """Check that the options fit together, and parse them."""
-    from replica_manager.deploy.errors import DeployError
-    from replica_manager.deploy.hosts.cell_file import Host
-    from replica_manager.deploy.hosts.new_cell import NewFront, Placement
-
     words = " ".join(hosts).replace(",", " ").split()
     if hosts and not words:
         raise DeployError("--hosts names no host", "omit the option for a cell on this machine")

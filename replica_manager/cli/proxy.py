@@ -39,6 +39,10 @@ from replica_manager.system import compiled, scratch
 from replica_manager.system.manual import help_footer
 from replica_manager.system.processes import is_alive
 from replica_manager.system.release import EXTRAS, install_command
+lazy from images.services.schema import FRONT_KEY
+lazy from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
+lazy from replica_manager.proxy_startup.failover import run_failover
+lazy from replica_manager.proxy_startup.voting import run_voting
 
 POSTGRES_IDLE_S = 10.0
 NFS_REQUEST_BYTES = 260 * 1024
@@ -341,8 +345,6 @@ def _run_voting(config: Config, options: Options, client: str | None, link_key: 
     name = _client_name(config, client, options)
     if (reason := compiled.activate()) and compiled.DIRECTORY.exists():
         click.echo(f"running as plain Python: {reason}", err=True)
-    from replica_manager.proxy_startup.voting import run_voting
-
     try:
         run_voting(config, options, name)
     except StateDirUnusable as error:
@@ -355,8 +357,6 @@ def _run_failover(config: Config, options: Options, client: str | None, link_key
             f'--framed-listen and --client do not apply to mode = "{config.cell.mode}": its servers accept framed '
             "clients themselves"
         )
-    from replica_manager.proxy_startup.failover import run_failover
-
     run_failover(config, options, link_key)
 
 
@@ -530,9 +530,6 @@ def _is_loopback(host: str) -> bool:
 
 
 def _front_key(config: Config, key_file: Path | None, option: str) -> bytes:
-    from images.services.schema import FRONT_KEY
-    from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
-
     file = key_file or config.path.parent / SECRETS_DIRECTORY_NAME / FRONT_KEY
     try:
         return read_secret(file.parent, file.name, is_trimmed=True).encode()

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,9 +10,14 @@ from replica_manager.cli.options import Settings, config_option, output_option, 
 from replica_manager.cli.output import print_json, progress
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.terminal import Terminal
-
-if TYPE_CHECKING:
-    from replica_manager.config.schema import Config
+lazy from replica_manager.admin.byzantine import reconfiguration
+lazy from replica_manager.admin.byzantine.reconfiguration import refresh_keys, require_enrolled_tpms
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.config.paths import key_directory
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.config.signing_files import party_directory
+lazy from replica_manager.deploy.machine.mode_change import require_compatible_mode
+lazy from replica_manager.deploy.machine.proxy_process import restart_gateway
 
 _timeout_option = click.option(
     "--timeout",
@@ -38,8 +42,6 @@ def reconfigure(settings: Settings, timeout_s: float, output: str, yes: bool, dr
     A step is refused unless a quorum of its membership holds the state. A server that has lost
     its log gets a new key. Needs the operator's signing key. After a failure, run the command again.
     """
-    from replica_manager.admin.byzantine import reconfiguration
-
     config, report = _load_with_membership(settings), progress()
     change = partial(reconfiguration.reconfigure, config, report, timeout_s)
     steps = change(dry_run=True)
@@ -66,9 +68,6 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
     With minbft and reminbft, the command also enrols the TPM of each server that casts plain votes, as it does after a
     reboot. Without NAME, it does only that, and the exit code is 1 unless every server then shows an enrolled TPM.
     """
-    from replica_manager.admin.byzantine.reconfiguration import refresh_keys
-    from replica_manager.deploy.machine.proxy_process import restart_gateway
-
     config = _load_with_membership(settings)
     if not (names or config.cell.has_tpms):
         raise click.MissingParameter(param_type="argument", param_hint="'NAME...'")
@@ -86,8 +85,6 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
 
 def _enrol(config: Config, change: Callable[..., Sequence[str]], output: str, *, dry_run: bool) -> int:
     """An enrolment disturbs nothing, so it needs no confirmation."""
-    from replica_manager.admin.byzantine.reconfiguration import require_enrolled_tpms
-
     steps = change(dry_run=dry_run)
     if dry_run:
         _is_confirmed(steps, output, yes=True, dry_run=True)  # shows the plan
@@ -98,9 +95,6 @@ def _enrol(config: Config, change: Callable[..., Sequence[str]], output: str, *,
 
 def _advise(config: Config, names: Sequence[str]) -> None:
     """Say where the new keys of clients and of the operator have to go."""
-    from replica_manager.config.paths import key_directory
-    from replica_manager.config.signing_files import party_directory
-
     for name in sorted({*config.byzantine.clients, "operator"}.intersection(names)):
         step = "back it up; older copies no longer work" if name == "operator" else "copy it to a proxy elsewhere"
         step = "run `spare deploy`" if name.startswith("gateway-") else step
@@ -108,9 +102,6 @@ def _advise(config: Config, names: Sequence[str]) -> None:
 
 
 def _load_with_membership(settings: Settings) -> Config:
-    from replica_manager.admin.fault_model import fault_model
-    from replica_manager.deploy.machine.mode_change import require_compatible_mode
-
     config = settings.load()
     require_compatible_mode(config)
     if not fault_model(config.cell).has_membership:

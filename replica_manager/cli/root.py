@@ -8,7 +8,8 @@ import signal
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
+lazy from importlib.metadata import EntryPoint, entry_points
 
 import click
 
@@ -18,9 +19,6 @@ from replica_manager.cli.streams import OutputFailed
 from replica_manager.system.manual import help_footer
 from replica_manager.system.release import release
 from replica_manager.system.signals import end_signals
-
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
 
 
 class _Lazy(NamedTuple):
@@ -161,8 +159,6 @@ class SpareGroup(click.Group):
 
 def _plugins() -> Mapping[str, EntryPoint]:
     """Return the commands that installed packages register, by name. A plug-in cannot replace a built-in command."""
-    from importlib.metadata import entry_points
-
     return {one.name: one for one in entry_points(group="spare.commands") if one.name not in COMMANDS}
 
 

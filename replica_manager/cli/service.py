@@ -7,6 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 import click
+lazy import msgspec
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
@@ -17,6 +18,17 @@ from replica_manager.cli.service_new import new
 from replica_manager.cli.service_trial import get, rehearse, shell
 from replica_manager.cli.streams import silence
 from replica_manager.system.manual import help_footer
+lazy from exec_wrapper.protocol.operator_requests import QUOTA_BYTES_MAX
+lazy from images.services.secrets import SECRETS_DIRECTORY_NAME
+lazy from replica_manager.admin.cell_view import look_at_servers, no_server_responds
+lazy from replica_manager.admin.commands import order
+lazy from replica_manager.admin.operations import operations_of
+lazy from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+lazy from replica_manager.protocol.control_methods import Control
+lazy from replica_manager.services.description_check import check_description, load_description
+lazy from replica_manager.services.site import description_path
+lazy from replica_manager.services.verdict import judge
+lazy from replica_manager.state.nfs.capacity import require_room_for_quota
 
 COMMAND_BYTES_MAX = 48 * 1024
 """Limit for arguments and input together, encoded as JSON. A control socket request may have at most 64 KiB."""
@@ -49,11 +61,6 @@ def check(description: Path, output: str) -> int:
     Reports all errors and warnings with line numbers. DESCRIPTION is a TOML file, or a directory with service.toml
     (default: the current directory). Also warns of variables that name a stream or a store which a cell lacks.
     """
-    from images.services.secrets import SECRETS_DIRECTORY_NAME
-    from replica_manager.services.description_check import check_description, load_description
-    from replica_manager.services.site import description_path
-    from replica_manager.services.verdict import judge
-
     path = description_path(description)
     findings = check_description(path)
     error_count = sum(finding.severity == "error" for finding in findings)
@@ -104,10 +111,6 @@ def run(
     the command is ordered, executed on the active replicas and voted on. Other requests wait meanwhile. It cannot
     change the database schema. The exit code is 1 if the command fails.
     """
-    from replica_manager.admin.commands import order
-    from replica_manager.protocol.control_errors import ControlTimeout
-    from replica_manager.protocol.control_methods import Control
-
     with silence():
         text = sys.stdin.buffer.read(COMMAND_BYTES_MAX + 1).decode(errors="surrogateescape") if has_input else ""
     _require_sendable([name, *arguments, text])
@@ -138,10 +141,6 @@ def quota(settings: Settings, quota_bytes: int | None, output: str) -> int:
     times as much, plus 2 GiB; NFS sites and ordering services refuse a larger quota. A quota below the used bytes
     deletes nothing.
     """
-    from exec_wrapper.protocol.operator_requests import QUOTA_BYTES_MAX
-    from replica_manager.admin.operations import operations_of
-    from replica_manager.state.nfs.capacity import require_room_for_quota
-
     if quota_bytes is not None and not 1 <= quota_bytes <= QUOTA_BYTES_MAX:
         raise click.UsageError(f"BYTES is {quota_bytes}; give a number from 1 to {QUOTA_BYTES_MAX}.")
     config = settings.load()
@@ -166,10 +165,6 @@ def acknowledge(settings: Settings, output: str, yes: bool, dry_run: bool) -> in
     This ends the conditions `writes_lost` and `writes_refused`, and lets clients write again. It restores no data, and
     the next loss brings the conditions back. The exit code is 3 if a server was not told.
     """
-    from replica_manager.admin.cell_view import look_at_servers, no_server_responds
-    from replica_manager.admin.operations import operations_of
-    from replica_manager.protocol.control_errors import ControlError, RequestRefused
-
     config = settings.load()
     view, operations = look_at_servers(config), operations_of(config)
     if not view.answers:
@@ -203,8 +198,6 @@ def acknowledge(settings: Settings, output: str, yes: bool, dry_run: bool) -> in
 
 
 def _require_sendable(texts: list[str]) -> None:
-    import msgspec
-
     try:
         size = len(msgspec.json.encode(texts))
     except UnicodeEncodeError:

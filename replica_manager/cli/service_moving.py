@@ -3,7 +3,6 @@
 import shlex
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,10 +10,10 @@ from replica_manager.cli.deploy import host_options
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import DataPath, Settings, config_option, not_empty, plan_options
 from replica_manager.cli.terminal import Terminal, exit_code
-
-if TYPE_CHECKING:
-    from replica_manager.deploy.interface import Options
-    from replica_manager.state.moving import Commands
+lazy from replica_manager.deploy.interface import Options
+lazy from replica_manager.deploy.service_data import Dump, SiteData, convert, import_data, open_migrator
+lazy from replica_manager.deploy.service_upgrade import cancel_upgrade, only_upgrade, upgrade_service
+lazy from replica_manager.state.moving import Commands, Target
 
 _FILE = DataPath(path_type=Path, dir_okay=False)
 _DIRECTORY = DataPath(path_type=Path, file_okay=False)
@@ -73,8 +72,6 @@ def import_command(
     not modified. A store without a source keeps the content that it has in the image. An NFS site takes a dump, or
     any directory tree with --files.
     """
-    from replica_manager.deploy.service_data import SiteData, convert, import_data
-
     if directory is None and not sql and not files and not redis:
         raise click.UsageError("Specify --sql, --files, --redis, or a directory that `spare service dump` wrote.")
     if state is not None and fresh:
@@ -121,8 +118,6 @@ def dump(
     machine instead. The tree of an NFS site is written to DIRECTORY/files. If a file cannot be created there, the
     command names it, writes the others, and exits with 3.
     """
-    from replica_manager.deploy.service_data import Dump
-
     if state is not None and disks:
         raise click.UsageError("Specify either --from or --disk.")
     job = Dump(settings.load(), Terminal(settings, yes=False), directory, image, paths)
@@ -144,9 +139,6 @@ def migrate(settings: Settings, old: Path, new: Path, commands: Commands, image:
     Reads the state file OLD and writes the state file NEW. No cell is changed. Without --run, the management command
     `migrate` runs if the description has one.
     """
-    from replica_manager.deploy.service_data import open_migrator
-    from replica_manager.state.moving import Target
-
     config = settings.load()
     mover = open_migrator(config, Terminal(settings, yes=False), image)
     return _report(new, mover.migrate(old, commands or mover.default_commands(), Target.of(config, new)))
@@ -181,8 +173,6 @@ def upgrade(
 
     Without --run, the management command `migrate` runs if the description has one.
     """
-    from replica_manager.deploy.service_upgrade import cancel_upgrade, only_upgrade, upgrade_service
-
     deployment = Terminal(context.obj, yes, dry_run).deployment(options)
     with nullcontext() if dry_run else only_upgrade(deployment):
         if cancel:

@@ -3,7 +3,6 @@
 import os
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,10 +10,11 @@ from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import driver_option
 from replica_manager.cli.placement import DEPLOY_STEPS, announce_front, placement_options, read_placement
-
-if TYPE_CHECKING:
-    from replica_manager.deploy.hosts.new_cell import Placement
-    from replica_manager.services.new_site import NewSite
+lazy from replica_manager.cli.image import ProgressLine
+lazy from replica_manager.deploy.hosts.new_cell import Placement
+lazy from replica_manager.services.compose.conversion import Choices
+lazy from replica_manager.services.compose_site import Origin, create_compose_site
+lazy from replica_manager.services.new_site import NewSite, client_steps, create_site
 
 
 class _Source(click.Choice[str]):
@@ -75,8 +75,6 @@ def new(
 
     DIRECTORY is created if it is missing. Existing files are never overwritten.
     """
-    from replica_manager.services.new_site import client_steps, create_site
-
     sources = template  # The parameter's name is part of the Python interface.
     if set(sources) <= set(template_names()):
         if hosts or expose_metrics or mode != "spare" or slot or domains or address or front_hosts:
@@ -86,10 +84,6 @@ def new(
                 f"the example {sources[-1]} takes only --driver; for a directory, write ./{sources[-1]}"
             )
         return _announce(directory, create_site(directory, sources[-1], driver), client_steps(sources[-1]))
-    from replica_manager.cli.image import ProgressLine
-    from replica_manager.services.compose.conversion import Choices
-    from replica_manager.services.compose_site import Origin, create_compose_site
-
     origin = Origin(list(map(Path, sources)), os.environ, env_files, profiles, _image(sources))
     if origin.image and (profiles or env_files):
         raise click.UsageError("--profile and --env-file need a compose file; set variables in service.toml instead")

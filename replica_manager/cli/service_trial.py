@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote, urlsplit
 
 import click
@@ -17,10 +17,25 @@ from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, print_service_output, progress
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system.manual import help_footer
-
-if TYPE_CHECKING:
-    from replica_manager.services.instance import Instance
-    from replica_manager.services.site import Site
+lazy from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_description
+lazy from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND
+lazy from images.services.schema import TEMPLATES
+lazy from images.typed_text import decode_text
+lazy from replica_manager.deploy.hosts.cell_file import encode_like
+lazy from replica_manager.protocol.addresses import parse_address
+lazy from replica_manager.records.state_files.state_disk import OpenStateFile
+lazy from replica_manager.services.errors import ServiceError
+lazy from replica_manager.services.instance import Instance
+lazy from replica_manager.services.rehearsal.outside import CannedGateway, read_answers
+lazy from replica_manager.services.rehearsal.report import render_text, to_document
+lazy from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
+lazy from replica_manager.services.rehearsal.session import Session
+lazy from replica_manager.services.rehearsal.settings import replace_content, with_settings
+lazy from replica_manager.services.rehearsal.traffic import Traffic
+lazy from replica_manager.services.rehearsal.trials import Trials
+lazy from replica_manager.services.site import Site, description_path, open_site
+lazy from replica_manager.state.moving import state_paths
+lazy from replica_manager.system.scratch import disposable_directory
 
 _SCRATCH: Final = (
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql", "/var/lib/spare-redis"),
@@ -57,8 +72,6 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
     The body goes to standard output. The headers, the end of this request's log and the files that were written outside
     the stores go to standard error. The exit code is 1 if the status is 400 or higher. The image is built if necessary.
     """
-    from replica_manager.services.rehearsal.outside import CannedGateway
-
     if not path.startswith("/"):
         raise click.UsageError(f"PATH must start with a slash, as in /{path}")
     with _instance(settings, place, directory, needs_http=True) as (site, instance):
@@ -98,8 +111,6 @@ def shell(
 
     With COMMAND, run that instead. Changes affect neither the image nor a cell. The image is built if necessary.
     """
-    from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND
-
     line = [*ADAPTER_COMMAND, "shell", f"--user={user}", *["--guest"] * guest, *command]
     with _instance(settings, place, directory, needs_http=False) as (_, instance):
         if not no_start:
@@ -113,9 +124,6 @@ def shell(
 def _instance(
     settings: Settings, place: Path, directory: Path | None, *, needs_http: bool
 ) -> Iterator[tuple[Site, Instance]]:
-    from replica_manager.services.instance import Instance
-    from replica_manager.services.site import open_site
-
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog, settings.cell_files)
     _require_wrapped(site)
@@ -126,8 +134,6 @@ def _instance(
 
 
 def _require_wrapped(site: Site) -> None:
-    from replica_manager.services.errors import ServiceError
-
     if site.description.nfs is not None:
         raise ServiceError(
             f"This command tries out a wrapped application, but the service {site.description.name} is an NFS server.",
@@ -136,8 +142,6 @@ def _require_wrapped(site: Site) -> None:
 
 
 def _require_http(site: Site) -> None:
-    from replica_manager.services.errors import ServiceError
-
     if name := site.description.served_database:
         raise ServiceError(
             f"This command sends HTTP requests, but the service {site.description.name} is a database (serve = true).",
@@ -165,9 +169,6 @@ def _print_log(console: str, request_offset: int, is_full: bool) -> None:
 
 
 def _print_stray_files(instance: Instance) -> None:
-    from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_description
-    from replica_manager.state.moving import state_paths
-
     description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
     root = description.container.root if description.container else ""
     expected = (*_SCRATCH, *description.scratch_directories, f"{root}/run", *state_paths(description))
@@ -249,22 +250,6 @@ def rehearse(
     DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
     example.
     """
-    from images.services.schema import TEMPLATES
-    from images.typed_text import decode_text
-    from replica_manager.deploy.hosts.cell_file import encode_like
-    from replica_manager.protocol.addresses import parse_address
-    from replica_manager.records.state_files.state_disk import OpenStateFile
-    from replica_manager.services.instance import Instance
-    from replica_manager.services.rehearsal.outside import CannedGateway, read_answers
-    from replica_manager.services.rehearsal.report import render_text, to_document
-    from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
-    from replica_manager.services.rehearsal.session import Session
-    from replica_manager.services.rehearsal.settings import replace_content, with_settings
-    from replica_manager.services.rehearsal.traffic import Traffic
-    from replica_manager.services.rehearsal.trials import Trials
-    from replica_manager.services.site import description_path, open_site
-    from replica_manager.system.scratch import disposable_directory
-
     if fix and no_trials:
         raise click.UsageError("--fix writes only settings that were tried; leave out --no-trials")
     for path in paths:

@@ -2,7 +2,6 @@
 
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,10 +11,13 @@ from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, p
 from replica_manager.cli.output import progress
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.cli.terminal import Terminal, exit_code
-
-if TYPE_CHECKING:
-    from replica_manager.deploy.interface import Options
-    from replica_manager.state.standby.procedures import Cells
+lazy from replica_manager.admin.fault_model import fault_model
+lazy from replica_manager.config.loader import load
+lazy from replica_manager.deploy import pairs
+lazy from replica_manager.deploy.interface import Options
+lazy from replica_manager.deploy.machine.follower_process import stop_follower
+lazy from replica_manager.proxy_startup.standby import sockets_of
+lazy from replica_manager.state.standby.procedures import Cells
 
 _standby_argument = click.argument("place", metavar="STANDBY", type=click.Path(path_type=Path, exists=True))
 
@@ -44,8 +46,6 @@ def create(
     This cell keeps serving. After an interruption, run the command again, with --fresh if the other cell has a state by
     then. For an existing standby, it only copies the updates and applies --wait.
     """
-    from replica_manager.deploy import pairs
-
     cells = _cells(settings, place)
     other = Terminal(Settings(cells.standby.path), yes=True).deployment(options)
     operator = Terminal(settings, yes, dry_run)
@@ -62,8 +62,6 @@ def follow(settings: Settings, place: Path) -> int:
     On hosts, `spare deploy` runs this command. It ends after a detachment or a promotion. A second follower waits until
     the first one stops.
     """
-    from replica_manager.deploy.machine.follower_process import stop_follower
-
     stop_heartbeat()
     cells = _cells(settings, place)
     cells.follow(partial(stop_follower, cells.primary, cells.standby))
@@ -83,8 +81,6 @@ def promote(settings: Settings, place: Path, accept_loss: bool, options: Options
     If this cell can be reached, its writes are stopped and copied first, and nothing is lost. It can return only as a
     new standby.
     """
-    from replica_manager.deploy import pairs
-
     pairs.promote(_cells(settings, place), Terminal(settings, yes, dry_run), options, accepts_loss=accept_loss)
     return ExitCode.OK
 
@@ -100,18 +96,11 @@ def detach(settings: Settings, force: bool, options: Options, yes: bool, dry_run
 
     Replies stop waiting, and the standby can no longer be promoted. It need not be reachable.
     """
-    from replica_manager.deploy import pairs
-
     pairs.detach(settings.load(), Terminal(settings, yes, dry_run), options, force=force)
     return ExitCode.OK
 
 
 def _cells(settings: Settings, place: Path) -> Cells:
-    from replica_manager.admin.fault_model import fault_model
-    from replica_manager.config.loader import load
-    from replica_manager.proxy_startup.standby import sockets_of
-    from replica_manager.state.standby.procedures import Cells
-
     primary, other = settings.load(), load(place / DEFAULT_FILE if place.is_dir() else place)
     if not fault_model(other.cell).has_proxy:
         return Cells(primary, other, progress())

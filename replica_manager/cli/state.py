@@ -18,6 +18,13 @@ from replica_manager.cli.options import (
 from replica_manager.cli.output import bytes_text, inert, print_json, progress, time_text
 from replica_manager.cli.terminal import Terminal, exit_code
 from replica_manager.records.events.wording import counted
+lazy from replica_manager.cli.backup import UNLOADABLE_HINT
+lazy from replica_manager.cli.commands import require_server
+lazy from replica_manager.deploy.machine.implementation import one_machine
+lazy from replica_manager.records.state_files.state_disk import OpenStateFile
+lazy from replica_manager.state.export import export_state
+lazy from replica_manager.state.loading import try_loading
+lazy from replica_manager.system.durable_files import sync_directory
 
 
 @click.group()
@@ -56,14 +63,7 @@ def export_command(
     """
     config = settings.load()
     if server_id is not None:
-        from replica_manager.cli.commands import require_server
-
         require_server(config, server_id)
-    from replica_manager.cli.backup import UNLOADABLE_HINT
-    from replica_manager.state.export import export_state
-    from replica_manager.state.loading import try_loading
-    from replica_manager.system.durable_files import sync_directory
-
     # The existing file may be the last one that loads, so it stays until the new one has been tried.
     file, report = file.absolute(), progress()
     written = file.with_name(f"{file.name}.{os.getpid()}.new") if overwrite and may_load and file.is_file() else file
@@ -103,8 +103,6 @@ def import_command(settings: Settings, file: Path, digest: str, fresh: bool, yes
     A truncated or modified file is rejected before anything starts, and the error names the damaged part. Every domain
     is verified against the file before the start completes. `spare restore` does this for every kind of cell.
     """
-    from replica_manager.deploy.machine.implementation import one_machine
-
     deployment = one_machine(settings.load(), Terminal(settings, yes, dry_run))
     return exit_code(deployment.start_from_file(file, digest, fresh=fresh))
 
@@ -117,8 +115,6 @@ def show_command(file: Path, output: str) -> int:
 
     For a truncated or modified FILE, the error names the damaged part.
     """
-    from replica_manager.records.state_files.state_disk import OpenStateFile
-
     with OpenStateFile(file) as opened:
         found = opened.verify()
     head, digest = found.head, found.content_digest.hex()

@@ -3,18 +3,25 @@
 import contextlib
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from rich.live import Live
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, all_option, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json
 from replica_manager.cli.streams import allow_controls, end_with_reader, stop_heartbeat
-
-if TYPE_CHECKING:
-    from replica_manager.admin.cell_view import CellView
-    from replica_manager.deploy.hosts.front.status import FrontStatus
+lazy from replica_manager.admin.cell_view import CellView, look
+lazy from replica_manager.cli.views import (
+    domain_table,
+    status_document,
+    status_tables,
+    topology_document,
+    topology_tree,
+)
+lazy from replica_manager.deploy.hosts.front.status import FrontStatus, look_at_front
+lazy from replica_manager.deploy.machine.mode_change import require_compatible_mode
 
 REDRAW_S = 2.0
 _FRONT_CODES = {
@@ -45,9 +52,6 @@ def status(settings: Settings, output: str, watch: float | None, is_all: bool = 
     Exit codes: 0 serving or standby, 3 degraded but serving, 4 not serving, 5 unknown or no answer in time.
     They include the front.
     """
-    from replica_manager.admin.cell_view import look
-    from replica_manager.deploy.machine.mode_change import require_compatible_mode
-
     config = settings.load()
     require_compatible_mode(config)
     if watch is None:
@@ -73,9 +77,6 @@ def topology(settings: Settings, output: str, is_all: bool = False) -> int:
 
     Addresses and images are those in the cell file, even if it has not been deployed yet.
     """
-    from replica_manager.admin.cell_view import look
-    from replica_manager.cli.views import topology_document, topology_tree
-
     view = look(settings.load())
     if output == "json":
         print_json(topology_document(view))
@@ -91,9 +92,6 @@ def topology(settings: Settings, output: str, is_all: bool = False) -> int:
 @click.pass_obj
 def replicas(settings: Settings, output: str, is_all: bool = False) -> int:
     """Show the role, progress and resource use of each domain."""
-    from replica_manager.admin.cell_view import look
-    from replica_manager.cli.views import domain_table
-
     view = look(settings.load())
     if output == "json":
         print_json({"domains": [domain.document for domain in view.domains()]})
@@ -107,8 +105,6 @@ def replicas(settings: Settings, output: str, is_all: bool = False) -> int:
 
 def _show_status(view: CellView, output: str, is_all: bool, *, indent: int | None) -> FrontStatus | None:
     """Print the status, and return that of the front."""
-    from replica_manager.cli.views import status_document
-
     front = _front(view)
     if output == "json":
         print_json({**status_document(view), **({"front": front.document()} if front else {})}, indent=indent)
@@ -118,16 +114,12 @@ def _show_status(view: CellView, output: str, is_all: bool, *, indent: int | Non
 
 
 def _tables(view: CellView, front: FrontStatus | None, is_all: bool) -> Any:
-    from replica_manager.cli.views import status_tables
-
     return status_tables(view, is_all=is_all, front_lines=front.lines() if front else ())
 
 
 def _front(view: CellView) -> FrontStatus | None:
     if not view.config.front.is_enabled:
         return None
-    from replica_manager.deploy.hosts.front.status import look_at_front
-
     return look_at_front(view.config)
 
 
@@ -139,7 +131,6 @@ def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
             _show_status(take(), output, is_all, indent=None)
             sys.stdout.flush()
             time.sleep(interval_s)
-    from rich.live import Live
 
     def tables() -> Any:
         return _tables(view := take(), _front(view), is_all)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import click
 
@@ -14,12 +14,15 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings
 from replica_manager.cli.output import inert, note, progress
 from replica_manager.cli.questions import confirm_plan
-
-if TYPE_CHECKING:
-    from images.progress import BuildProgress
-    from replica_manager.config.findings import Finding
-    from replica_manager.config.schema import Config
-    from replica_manager.deploy.interface import Deployment, Options
+lazy from images.progress import BuildProgress
+lazy from replica_manager.admin.checks.preflight import check as check_file
+lazy from replica_manager.cli.image import ProgressLine
+lazy from replica_manager.config.findings import ConfigError, Finding
+lazy from replica_manager.config.loader import load
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy import deployment_of
+lazy from replica_manager.deploy.interface import Deployment, Options
+lazy from replica_manager.hypervisor.boot_image import image_problem
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +49,6 @@ class Terminal:
         return wrapped_progress()
 
     def build_progress(self) -> Callable[[BuildProgress], None]:
-        from replica_manager.cli.image import ProgressLine
-
         return ProgressLine().show
 
     def show(self, line: str) -> None:
@@ -61,9 +62,6 @@ class Terminal:
 
     def deployment(self, options: Options | None = None) -> Deployment:
         """Return the deployment of the cell that the command names."""
-        from replica_manager.deploy import deployment_of
-        from replica_manager.deploy.interface import Options
-
         return deployment_of(self.settings.load(), self, options or Options())
 
 
@@ -74,9 +72,6 @@ def exit_code(is_healthy: bool) -> int:
 
 def findings_of(path: Path) -> list[Finding]:
     """Check a cell file against this machine and its images."""
-    from replica_manager.admin.checks.preflight import check as check_file
-    from replica_manager.hypervisor.boot_image import image_problem
-
     return check_file(path, image_problem)
 
 
@@ -86,9 +81,6 @@ def checked_config(path: Path) -> Config:
     Raises:
         ConfigError: it has errors, or this machine lacks something that it needs.
     """
-    from replica_manager.config.findings import ConfigError
-    from replica_manager.config.loader import load
-
     findings = findings_of(path)
     if any(finding.severity == "error" for finding in findings):
         raise ConfigError(str(path), findings)

@@ -3,9 +3,11 @@
 import re
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
+lazy from rich.console import Group
+lazy from rich.text import Text
 
 from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
@@ -29,9 +31,8 @@ from replica_manager.protocol.status import (
 from replica_manager.records.events.wording import step_text
 from replica_manager.state.backups.ages import backup_ages
 from replica_manager.system.manual import locate_pages
-
-if TYPE_CHECKING:
-    from replica_manager.admin.byzantine.verdict import Facts
+lazy from replica_manager.admin.byzantine.verdict import Facts
+lazy from replica_manager.config.byzantine_rules import started_proxy_address
 
 SERVER_COLUMNS = (
     *("MEMBER", "HOST", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),
@@ -85,9 +86,6 @@ def _server_document(view: CellView, server: int) -> dict[str, Any]:
 
 def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence[str] = ()) -> Any:
     """Return the status as rich tables; with `is_all`, including retired domains."""
-    from rich.console import Group
-    from rich.text import Text
-
     newest = view.newest
     head = Text.assemble((f"cell {view.config.cell.name}", "bold"), "  ", state_text(view.shown_state))
     head.append(f"  {_kind_text(view)}")
@@ -342,8 +340,6 @@ def topology_document(view: CellView) -> dict[str, Any]:
 
 def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
     """Return the topology as an indented list; with `is_all`, including retired domains."""
-    from rich.console import Group
-
     cell = view.config.cell
     lines = [_titled(f"cell {cell.name}", f"{cell.kind}, {_kind_text(view)}  ", view.state, "")]
     if fault_model(cell).has_proxy:
@@ -365,15 +361,11 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
 
 
 def _proxy_text(view: CellView) -> str:
-    from replica_manager.config.byzantine_rules import started_proxy_address
-
     address = started_proxy_address(view.config)
     return f"the proxy at {address.text}" if address else "`spare proxy`"
 
 
 def _titled(title: str, details: str, state: str, indent: str) -> Any:
-    from rich.text import Text
-
     return paragraph(Text.assemble((title, "bold"), "  ", details, state_text(state)), indent)
 
 

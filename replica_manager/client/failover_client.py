@@ -10,7 +10,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
 
 from replica_manager.client.errors import CellUnreachable, ClientClosed, SessionBusy
 from replica_manager.client.failover_core import FailoverCore
@@ -32,9 +32,7 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system.event_loop import cancel_all
-
-if TYPE_CHECKING:
-    from replica_manager.client.front_link import FrontLink
+lazy from replica_manager.client.front_link import FrontLink
 
 # -- one connection to a server --------------------------------------------------------------------------------
 

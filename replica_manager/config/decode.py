@@ -19,6 +19,7 @@ from images.typed_text import hidden_character
 from replica_manager.config.findings import Report, closest, did_you_mean, escaped, has_url_password
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, key_spellings
+lazy from replica_manager.config.hints import value_hint
 
 Section = TypeVar("Section", bound=msgspec.Struct)
 
@@ -141,8 +142,6 @@ def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> Non
     elif origin is list and isinstance(value, list) and arguments[0] is not str:
         elements = [(index, arguments[0], item) for index, item in enumerate(value)]
     else:
-        from replica_manager.config.hints import value_hint  # a member with a valid file does not load the hints
-
         hint = value_hint(str(path[-1]), wanted, value)
         is_variable = any(key in _VARIABLE_TABLES for key in path)
         found = "" if is_variable else f", found {_show(value)}"

@@ -22,6 +22,8 @@ from replica_manager.config.schema import (
 )
 from replica_manager.protocol.modes import mode_of
 from replica_manager.system.directories import shared_directory
+lazy from images.catalog import Catalog
+lazy from images.errors import ImageError
 
 MIB = 1024 * 1024
 LOOPBACK_PUBLIC_PORT = 7100
@@ -282,9 +284,6 @@ def _manifests(config: Config) -> list[Manifest]:
     names = {image for server in config.server for image in server.images}
     if not names or (config.hypervisor.driver == "subprocess" and config.service.command):
         return []
-    from images.catalog import Catalog  # imported late: many cells use no images
-    from images.errors import ImageError
-
     catalog = Catalog(Path(config.hypervisor.image_dir))
     found = []
     for name in names:

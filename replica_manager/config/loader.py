@@ -21,6 +21,9 @@ from replica_manager.config.member_rules import check_members
 from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config, FrontSection
 from replica_manager.config.value_rules import check_paths, check_values
+lazy from replica_manager.config.byzantine_rules import check_byzantine
+lazy from replica_manager.config.front_rules import check_front
+lazy from replica_manager.config.syntax import parse
 
 FILE_BYTES_MAX = TEXT_BYTES_MAX
 """A configuration has a few kilobytes. A much larger file is probably the wrong file."""
@@ -69,12 +72,8 @@ def examine(path: Path) -> tuple[Config, Report]:
     config = complete(with_image_defaults(config, path, report), path)
     config = derive_defaults(config, report)
     if config.cell.is_byzantine or config.cell.servers or report.is_given(("byzantine",)):
-        from replica_manager.config.byzantine_rules import check_byzantine  # other cells do not load it
-
         check_byzantine(config, report)
     if config.front != FrontSection():
-        from replica_manager.config.front_rules import check_front
-
         check_front(config, report)
     check_values(config, report)
     check_members(config, report)
@@ -86,8 +85,6 @@ def _parse(text: str) -> tuple[dict[str, Any], Report]:
     try:
         return load_toml(text), Report(positions=find_positions(text))
     except tomllib.TOMLDecodeError, TooComplex:
-        from replica_manager.config.syntax import parse
-
         parsed = parse(text, Config)
     positions = find_positions(parsed.text)
     return parsed.values, Report(positions, list(parsed.findings), parsed.broken_keys, bool(parsed.findings))

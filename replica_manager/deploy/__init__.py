@@ -9,19 +9,14 @@ The procedures beside this file are written once, against `Deployment`: `restore
 and `service_upgrade`. `pairs` joins two deployments to a primary and its standby.
 """
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from replica_manager.config.schema import Config
-    from replica_manager.deploy.interface import Deployment, Operator, Options
+lazy from replica_manager.config.schema import Config
+lazy from replica_manager.deploy.hosts.implementation import Hosts
+lazy from replica_manager.deploy.interface import Deployment, Operator, Options
+lazy from replica_manager.deploy.machine.implementation import OneMachine
 
 
 def deployment_of(config: Config, operator: Operator, options: Options) -> Deployment:
     """Return the deployment that the cell file describes. Only its own kind's modules are loaded."""
     if config.cell.kind == "hosts":
-        from replica_manager.deploy.hosts.implementation import Hosts
-
         return Hosts(config, operator, options)
-    from replica_manager.deploy.machine.implementation import OneMachine
-
     return OneMachine(config, operator, options)

@@ -39,6 +39,8 @@ from replica_manager.state.backups.restic import Restic, keys_directory
 from replica_manager.state.backups.scratch import scratch_directory
 from replica_manager.state.backups.targets import exact_plan
 from replica_manager.state.loading import NoInstance, image_ids
+lazy from replica_manager.admin.disputes.nfs_evidence import nfs_request
+lazy from replica_manager.state.nfs.updates import describe_update
 
 
 def open_repository(config: Config, note: Reporter) -> Repository:
@@ -223,9 +225,6 @@ def _warn_of_other_image(config: Config, base: Base, note: Reporter) -> None:
 
 def label_of(record: Record) -> str:
     """Name the request of an archived update. Servers parse no NFS call, so such a record is named here."""
-    from replica_manager.admin.disputes.nfs_evidence import nfs_request
-    from replica_manager.state.nfs.updates import describe_update
-
     if record.kind is Kind.REQUEST and (request := nfs_request(record.data[SEED_BYTES:])):
         return request.line.decode()
     return describe_update(record.data) or record.label

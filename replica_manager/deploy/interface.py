@@ -4,15 +4,13 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
 
 from replica_manager.config.schema import Config
 from replica_manager.records.processes import Reporter
-
-if TYPE_CHECKING:
-    from images.progress import BuildProgress
-    from replica_manager.admin.logs.entries import LogEntry, LogQuery
-    from replica_manager.records.state_files.fitting import ImportedState
+lazy from images.progress import BuildProgress
+lazy from replica_manager.admin.logs.entries import LogEntry, LogQuery
+lazy from replica_manager.records.state_files.fitting import ImportedState
 
 PrepareStop = Callable[[list[str]], bool]
 """Gets the steps that would stop a cell and give up its state, and returns whether to take them."""

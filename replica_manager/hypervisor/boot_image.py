@@ -1,14 +1,15 @@
 """Resolves which image a server's domains boot, from the configuration and the operator's approvals."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from replica_manager.config.schema import Config, ServerSection
-
-if TYPE_CHECKING:
-    from images.approvals import Ledger
-    from images.catalog import Catalog, Image
-    from images.programs import Program
+lazy from images.approval_files import approved_image, read_ledger
+lazy from images.approvals import Ledger, require_once_approved
+lazy from images.catalog import Catalog, Image
+lazy from images.errors import ImageError
+lazy from images.programs import Program, resolve_program, verify_program
+lazy from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
+lazy from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 
 
 def boot_image(config: Config, server: int, wanted: str) -> Image:
@@ -26,8 +27,6 @@ def boot_image(config: Config, server: int, wanted: str) -> Image:
     catalog, may_misbehave = open_catalog(config), config.fault_injection
     if not config.approval.public_key:
         return catalog.resolve(wanted, is_fault_injection_allowed=may_misbehave)
-    from images.approval_files import approved_image
-
     ledger = _read_ledger(config, catalog)
     return approved_image(catalog, wanted, ledger, server, is_fault_injection_allowed=may_misbehave)
 
@@ -65,8 +64,6 @@ def program_image(config: Config, wanted: str) -> Program:
     Raises:
         ImageError: the image does not exist, or its files have changed since it was added.
     """
-    from images.programs import resolve_program, verify_program
-
     program = resolve_program(Path(config.hypervisor.image_dir), wanted)
     verify_program(program)
     return program
@@ -81,41 +78,25 @@ def image_of_disk(config: Config, server: int, disk: Path) -> Image:
     Raises:
         ImageError: see `boot_image`; also raised if the disk has no base image.
     """
-    if config.hypervisor.driver == "libvirt":  # a server loads only its own driver
-        from replica_manager.hypervisor.qemu.disk_overlay import backing_file
-
-        base = backing_file(disk)
-    else:
-        from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
-
-        base = base_of_container_disk(disk)
+    base = backing_file(disk) if config.hypervisor.driver == "libvirt" else base_of_container_disk(disk)
     catalog = open_catalog(config)
     image = catalog.resolve(base.parent.name if base else "", is_fault_injection_allowed=config.fault_injection)
     if config.approval.public_key:
-        from images.approvals import require_once_approved
-
         require_once_approved(_read_ledger(config, catalog), image.digest, image.image_id, server)
     return image
 
 
 def open_catalog(config: Config) -> Catalog:
     """Return the image catalog in `[hypervisor] image_dir`."""
-    from images.catalog import Catalog  # imported late: a cell of child processes needs no images
-
     return Catalog(Path(config.hypervisor.image_dir))
 
 
 def _read_ledger(config: Config, catalog: Catalog) -> Ledger:
-    # Imported late, because it loads a cryptography library that uses 12 MiB.
-    from images.approval_files import read_ledger
-
     return read_ledger(catalog, config.cell.name, config.approval.public_key)
 
 
 def image_problem(config: Config, server: ServerSection) -> tuple[str, str] | None:
     """Return an error message and a hint if the image of `server` cannot be used, otherwise `None`."""
-    from images.errors import ImageError
-
     try:
         image_name(config, server.id, server.image)
     except ImageError as error:

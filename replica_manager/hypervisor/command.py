@@ -4,12 +4,9 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import exec_wrapper
-
-if TYPE_CHECKING:
-    from images.programs import Program
+lazy from images.programs import Program
 
 
 def wrapper_environment(command: Sequence[str], runtime: Path) -> dict[str, str]:

@@ -2,19 +2,22 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from replica_manager.config.paths import CellPaths, saved_digests_of
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.libvirt_driver import EMBEDDED_URI
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
+lazy from images.catalog import SAVED_DIRECTORY
+lazy from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
+lazy from replica_manager.hypervisor.lxc.containers import Containers
+lazy from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser, OnChoice
+lazy from replica_manager.hypervisor.qemu.domain_xml import DomainType, disk_cache_of
+lazy from replica_manager.hypervisor.qemu.saved_machines import SavedMachines, SavedPlace
+lazy from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 
 # The QEMU and LXC modules are imported where they are used: a server loads only its own driver.
-if TYPE_CHECKING:
-    from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser, OnChoice
-    from replica_manager.hypervisor.qemu.domain_xml import DomainType
-    from replica_manager.hypervisor.qemu.saved_machines import SavedPlace
 
 HOST_DIRECTORY = ".host"
 """The subdirectory of the image directory that caches probe results for all servers and cells on this host."""
@@ -30,10 +33,6 @@ def open_libvirt(
     """Return the server's libvirt driver. The caller must still call its `open`."""
     if config.hypervisor.driver == "lxc":
         return open_containers(config, server_id, paths)
-    from replica_manager.hypervisor.qemu.domain_xml import disk_cache_of
-    from replica_manager.hypervisor.qemu.saved_machines import SavedMachines
-    from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
-
     options, disk_cache = libvirt_options(config, server_id, paths), disk_cache_of(config.cell.durability)
     if options.full_uri.startswith("test:"):
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
@@ -50,9 +49,6 @@ def saved_place(config: Config, server_id: int, paths: CellPaths) -> SavedPlace:
 
     With approvals, write access to the catalog must not suffice to run code, so the digests are kept elsewhere.
     """
-    from images.catalog import SAVED_DIRECTORY
-    from replica_manager.hypervisor.qemu.saved_machines import SavedPlace
-
     root = Path(config.hypervisor.image_dir).absolute() / SAVED_DIRECTORY
     return SavedPlace(root, saved_digests_of(config, paths, server_id))
 
@@ -61,8 +57,6 @@ def acceleration_chooser(
     wanted: Literal["auto", "kvm", "tcg"], image_dir: Path, on_choice: OnChoice | None = None
 ) -> AccelerationChooser:
     """Return a chooser that shares its probe result with all processes that use `image_dir`."""
-    from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser
-
     return AccelerationChooser(wanted, image_dir / HOST_DIRECTORY / "acceleration.json", on_choice=on_choice)
 
 
@@ -72,9 +66,6 @@ def open_containers(config: Config, server_id: int, paths: CellPaths) -> Libvirt
     Each server has its own daemon, which runs in the server's network namespace and starts and exits with the server
     process. Servers on one machine therefore fail independently, as they would on separate hosts.
     """
-    from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
-    from replica_manager.hypervisor.lxc.containers import Containers
-
     storage = (directory for server in config.server if server.id == server_id for directory in server.storage)
     used = [Path(config.hypervisor.image_dir), *map(Path, storage)]
     daemon = ContainerDaemon(paths.hypervisor_root(server_id), used)

@@ -3,12 +3,10 @@
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
+lazy from prometheus_client.core import GaugeMetricFamily, Metric
 
 STATUS_FILE = "certificate.json"
 STATUS_BYTES_MAX = 1 << 16
@@ -47,8 +45,6 @@ def read_status(file: Path) -> CertificateStatus | None:
 
 def certificate_metrics(status: CertificateStatus | None) -> Iterator[Metric]:
     """Yield the gauges. Without a certificate, they have no value."""
-    from prometheus_client.core import GaugeMetricFamily
-
     values = (status.expires_s, status.starts_s, int(bool(status.error))) if status else (None, None, None)
     for (name, text), value in zip(GAUGES.items(), values, strict=True):
         yield GaugeMetricFamily(name, text, value)

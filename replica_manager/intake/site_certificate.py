@@ -9,13 +9,13 @@ import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.hashes import SHA256
 
 from replica_manager.intake.certificate_status import CertificateStatus
 from replica_manager.system.errors import CertificateUnusable
-
-if TYPE_CHECKING:
-    from cryptography import x509
 
 LOOK_INTERVAL_S = 1.0
 
@@ -110,8 +110,6 @@ def _stamp_of(file: Path) -> _Stamp:
 
 
 def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datetime, bytes]:
-    from cryptography import x509  # imported late: it uses megabytes of memory, and only HTTPS needs it
-
     def refuse_passphrase() -> bytes:
         raise CertificateUnusable(key, "the key is encrypted")
 
@@ -137,9 +135,6 @@ def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datet
 
 def _end_point_hash(leaf: x509.Certificate) -> bytes:
     """Return the channel binding of RFC 5929, section 4.1. It is empty if that is undefined, as for Ed25519."""
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.hashes import SHA256
-
     try:
         used = leaf.signature_hash_algorithm
     except UnsupportedAlgorithm:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
@@ -27,9 +27,7 @@ from replica_manager.system.event_loop import close_server
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
 from replica_manager.system.tcp import admit_connections, drop_dead_clients
-
-if TYPE_CHECKING:
-    from replica_manager.proxy.monitor import ProxyMonitor, ProxyState
+lazy from replica_manager.proxy.monitor import ProxyMonitor, ProxyState
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
@@ -126,8 +124,6 @@ class BaseProxy:
         raise NotImplementedError
 
     def _state(self) -> ProxyState:
-        from replica_manager.proxy.monitor import ProxyState
-
         count, problem = self._links()
         problem = problem or next((part.problem for part in self._parts if part.problem), "")
         problem = "the proxy is stopping" if self._ended.is_set() else problem

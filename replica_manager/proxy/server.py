@@ -21,9 +21,10 @@ from replica_manager.proxy.listeners import BaseProxy
 from replica_manager.proxy.nfs.part import NfsSettings
 from replica_manager.proxy.postgresql.part import PostgresSettings
 from replica_manager.proxy.server_finder import ServerFinder
+lazy from images.services.front_key import signing_keys
+lazy from replica_manager.client.front_link import FrontLink
 
 if TYPE_CHECKING:
-    from replica_manager.client.front_link import FrontLink
     from replica_manager.proxy.monitor import ProxyMonitor
 
 
@@ -110,9 +111,6 @@ def _front_links(parts: Sequence[object]) -> Callable[[Callable[[ToServer], None
     keys = {part.key for part in parts if isinstance(part, (PostgresSettings, NfsSettings))}
     if len(keys) != 1:
         return None
-    from images.services.front_key import signing_keys  # imported late: other proxies need no such library
-    from replica_manager.client.front_link import FrontLink
-
     return partial(FrontLink, signing_keys(keys.pop()))
 
 

@@ -25,9 +25,9 @@ from replica_manager.proxy.http.part import FramedSettings, HttpSettings
 from replica_manager.proxy.http.voting_ports import VotingPort
 from replica_manager.proxy.listeners import BaseProxy
 from replica_manager.proxy.postgresql.part import PostgresSettings
+lazy from replica_manager.client.paired_client import PairedClient
 
 if TYPE_CHECKING:
-    from replica_manager.client.paired_client import PairedClient
     from replica_manager.proxy.monitor import ProxyMonitor
 
 LOOK_S = 1.0

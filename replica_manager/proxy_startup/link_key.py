@@ -7,6 +7,7 @@ from replica_manager.admin.pki.errors import KeysError
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
+lazy from replica_manager.admin.pki.proxies import ensure_proxy_key
 
 CREDENTIAL = "keys_link.pem"
 """The name under which systemd passes `/etc/spare/proxy-keys/link.pem` to the unit `spare-proxy`."""
@@ -22,8 +23,6 @@ def default_link_key(config: Config) -> Path:
     """
     if (place := os.environ.get("CREDENTIALS_DIRECTORY")) and (given := Path(place, CREDENTIAL)).exists():
         return given
-    from replica_manager.admin.pki.proxies import ensure_proxy_key
-
     directory = key_directory(config)
     hint = (
         "where the cell's keys are, run `spare keys proxy add NAME`; pass its file with --link-key, or save it as "

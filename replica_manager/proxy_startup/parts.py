@@ -5,7 +5,7 @@ import functools
 import os
 import socket
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from replica_manager.client.errors import CellNotHere
 from replica_manager.config.address_plan import namespace_name
@@ -18,9 +18,12 @@ from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS, NfsSettings, refus
 from replica_manager.proxy.postgresql.part import PostgresSettings
 from replica_manager.proxy_startup.options import Options, Tell
 from replica_manager.system.tcp import family_of, port_failure
-
-if TYPE_CHECKING:
-    from replica_manager.proxy.monitor import ProxyMonitor
+lazy from replica_manager.admin.masking import mask
+lazy from replica_manager.deploy.machine.network import namespaces
+lazy from replica_manager.proxy.http.access_log import AccessFormat
+lazy from replica_manager.proxy.monitor import AccessLog, ProxyMonitor
+lazy from replica_manager.proxy_startup.gateway import started_gateway
+lazy from replica_manager.system.line_writer import LineWriter
 
 STDOUT, STDERR = 1, 2
 
@@ -41,11 +44,6 @@ def monitored(options: Options) -> Iterator[tuple[ProxyMonitor | None, Tell]]:
     if metrics_address is None and options.access_format is None:
         yield None, options.progress()
         return
-    from replica_manager.admin.masking import mask
-    from replica_manager.proxy.http.access_log import AccessFormat
-    from replica_manager.proxy.monitor import AccessLog, ProxyMonitor
-    from replica_manager.system.line_writer import LineWriter
-
     with contextlib.ExitStack() as stack:
         listening = None if metrics_address is None else stack.enter_context(_bind(metrics_address))
         log = None
@@ -65,8 +63,6 @@ def open_parts(config: Config, options: Options, monitor: ProxyMonitor | None, t
     others: list[object] = []
     with contextlib.ExitStack() as stack:
         if gateway := options.gateway:  # Its threads must start before the network namespace changes.
-            from replica_manager.proxy_startup.gateway import started_gateway
-
             registry = monitor.registry if monitor else None
             others.append(stack.enter_context(started_gateway(config, gateway, registry, tell)))
         if options.inside:
@@ -109,8 +105,6 @@ def _bind(address: Address) -> socket.socket:
 
 def _enter_clients_network(config: Config) -> None:
     """Move into the cell's client namespace. A bound socket, and the threads of a gateway, stay where they are."""
-    from replica_manager.deploy.machine.network import namespaces
-
     name = namespace_name(config.cell.name, "clients")
     if not namespaces.exists(name):
         raise CellNotHere(config.cell.name)

@@ -20,6 +20,8 @@ from replica_manager.config.paths import OWNER_MARK, CellPaths, is_marked, marks
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ForeignDirectory, ProcessError
 from replica_manager.system.durable_files import replace_file
+lazy from replica_manager.records.processes import ProcessRecords
+lazy from replica_manager.records.standby_pair import records_of
 
 HOME_FILE = ".spare-home"
 
@@ -127,8 +129,6 @@ def require_own_members(config: Config) -> None:
     owner = _mark_in(paths.runtime_dir) if marks_directories(config) else _Mark()
     if not owner.state_dir or Path(owner.state_dir).resolve() == paths.state_dir.resolve():
         return
-    from replica_manager.records.processes import ProcessRecords  # a witness does not load it
-
     if any(record.is_alive for record in ProcessRecords(paths.processes).read()):
         raise ForeignDirectory(
             f"runtime_dir {paths.runtime_dir} belongs to the cell {owner.name}, which is running with state_dir "
@@ -156,8 +156,6 @@ class _Place(NamedTuple):
 
 def _places(config: Config) -> Mapping[Path, _Place]:
     """Return the places that a cell changes, by their real path."""
-    from replica_manager.records.standby_pair import records_of
-
     paths = CellPaths.of(config)
     places = [_Place("state_dir", config.cell.state_dir)]
     places += [_Place("the directory", str(paths.state("server", server.id))) for server in config.server]

@@ -13,7 +13,7 @@ import contextlib
 import fcntl
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -26,9 +26,8 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.chain import Link
 from replica_manager.system.directories import user_record
 from replica_manager.system.durable_files import replace_file
-
-if TYPE_CHECKING:
-    from agreement.pbft.membership import Pairing
+lazy from agreement.pbft.membership import Pairing
+lazy from replica_manager.config.signing_files import trusted_membership
 
 Phase = Literal["creating", "following", "detaching", "detached", "promoting", "promoted"]
 """Of two copies of a record, the one whose phase comes later here counts."""
@@ -249,8 +248,6 @@ def records_of(config: Config) -> Records:
 
 def trusted_pairing(config: Config) -> Pairing | None:
     """Return the pairing of the newest membership in the cell's key directory, if there is one."""
-    from replica_manager.config.signing_files import trusted_membership
-
     try:
         return trusted_membership(key_directory(config)).pairing
     except ControlError:

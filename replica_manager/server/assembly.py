@@ -7,7 +7,7 @@ import random
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agreement.identifiers import MemberId
 from agreement.progress import Progress
@@ -92,9 +92,7 @@ from replica_manager.system.clock import OffsetClock, monotonic_ms
 from replica_manager.system.event_loop import end_on_failure
 from replica_manager.system.host_load import slowdown
 from replica_manager.system.release import release
-
-if TYPE_CHECKING:
-    from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
+lazy from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
 
 OBSERVE_INTERVAL_S = 1.0
 STATE_INTERVAL_S = 0.5

@@ -4,7 +4,7 @@ Source: docs/internals/rules.md, N1 to N4.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from exec_wrapper.protocol import checked_requests as checked
 from replica_manager.core.cell.state import CellState
@@ -13,9 +13,7 @@ from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.framed_messages import OPEN_SESSION, Authenticated, FramedError, Request
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-
-if TYPE_CHECKING:
-    from replica_manager.protocol.front_sessions import Session
+lazy from replica_manager.protocol.front_sessions import Session, accept
 
 
 class CheckedIntake:
@@ -101,8 +99,6 @@ class _Connection:
         elif (client == OPEN_SESSION) != (session is None):
             raise FramedError("a session must be opened first, and only once")
         elif session is None:
-            from replica_manager.protocol.front_sessions import accept  # imported late: most cells have no such proxy
-
             self._session, answer = accept(message.payload[len(checked.PREFIX) :])
             self._sink.replied(client, 0, Outcome.ANSWERED, answer)
         else:

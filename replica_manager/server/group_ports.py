@@ -21,6 +21,8 @@ from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.tally import Tally
+lazy from images.errors import ImageCorrupt
+lazy from images.manifest import read_manifest
 
 GROUPS_SINCE = 5
 """The first protocol version in which an envelope reserves a time for each of its members."""
@@ -41,9 +43,6 @@ def takes_groups(cell: CellState, is_able: Callable[[str], bool]) -> bool:
 @lru_cache(maxsize=64)
 def executes_groups(image_directory: str, image_id: str) -> bool:
     """Return whether an image's manifest says so. An image that this host lacks does not count."""
-    from images.errors import ImageCorrupt  # imported late: many cells use no images
-    from images.manifest import read_manifest
-
     try:
         return read_manifest(Path(image_directory, image_id))[0].executes_groups is True
     except ImageCorrupt:

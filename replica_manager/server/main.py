@@ -23,6 +23,7 @@ from replica_manager.server.storage.deployed_role import require_promoted
 from replica_manager.system.clock import OffsetClock, SystemClock
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import handle_member_signals
+lazy from replica_manager.server.standby.main import StandbyServer
 
 
 async def run_server(
@@ -63,8 +64,6 @@ async def run_server(
     sockets = ProcessSockets(_take_published_socket())
     systemd, own = ServiceManager(), MemberId.server(server_id)
     if (imported is not None and imported.standby) or CellPaths.of(config).standby_notes(server_id).exists():
-        from replica_manager.server.standby.main import StandbyServer  # no other cell loads this code
-
         standby = StandbyServer(config, server_id)
         if (code := await standby.run(systemd, is_born=is_born, imported=imported)) is not None:
             return code

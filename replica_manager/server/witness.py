@@ -57,6 +57,7 @@ from replica_manager.system.event_loop import Report, end_on_failure, from_any_t
 from replica_manager.system.release import release
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import handle_member_signals
+lazy from replica_manager.server.control.health_http import serve_health
 
 ToWitness = Message | Links | ClockReading | Maintenance
 
@@ -131,9 +132,6 @@ async def run_witness(
             if events is not None:
                 await _open_endpoints(config, server, events, report, reloader, stack)
             if address := next(witness.admin_address for witness in config.witness if witness.id == witness_id):
-                # Imported late, so that a witness without this address does not load the Prometheus library.
-                from replica_manager.server.control.health_http import serve_health
-
                 bound = listening_address(config, MemberId.witness(witness_id), parse_address(address))
                 await serve_health(bound.text, server.status, report, stack)
             reason = await server.ended

@@ -2,15 +2,13 @@
 
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import boot_image, open_catalog, runs_command
-
-if TYPE_CHECKING:
-    from images.services.gateway import GatewaySettings
+lazy from images.services.gateway import GatewaySettings
+lazy from replica_manager.services.site import gateway_of_cell, open_gateway
 
 
 def configured_gateway(
@@ -28,9 +26,6 @@ def configured_gateway(
     section, server = config.gateway, config.server[0]
     if not section.enabled or (not section.service and (runs_command(config) or not server.image)):
         return None
-    # Imported late, because it loads the image builder.
-    from replica_manager.services.site import gateway_of_cell, open_gateway
-
     catalog = open_catalog(config)
     if section.service:
         return open_gateway(config.path.parent / section.service, catalog)

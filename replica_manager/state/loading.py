@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
+lazy from msgspec.structs import replace
+
 from exec_wrapper.protocol.wire import StatePart
 from images.errors import ImageError
 from replica_manager.admin.commands import order
@@ -31,6 +33,10 @@ from replica_manager.records.state_files.state_file import IMPORT_POINT, StateFi
 from replica_manager.services.errors import InstanceFailed, ServiceError
 from replica_manager.services.wrapper_client import WrapperClient
 from replica_manager.system.scratch import disposable_directory
+lazy from images.catalog import Catalog
+lazy from replica_manager.admin.local_catalog import local_catalog
+lazy from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
+lazy from replica_manager.services.instance import Instance
 
 START_TIMEOUT_S: Final = 600.0
 """The limit for each answer of the instance, to which the time for the state's size is added."""
@@ -150,10 +156,6 @@ def image_ids(config: Config, names: Iterable[str]) -> set[str]:
 
 
 def _with_local_catalog(config: Config) -> Config:
-    from msgspec.structs import replace
-
-    from replica_manager.admin.local_catalog import local_catalog
-
     return replace(config, hypervisor=replace(config.hypervisor, image_dir=str(local_catalog(config).directory)))
 
 
@@ -167,9 +169,6 @@ def _image_name(config: Config) -> str:
 
 @contextlib.contextmanager
 def _fresh_image(config: Config, state: StateFile, name: str) -> Iterator[WrapperClient]:
-    from images.catalog import Catalog
-    from replica_manager.services.instance import Instance
-
     if os.geteuid() != 0 or not _may_mount():
         raise InstanceFailed(
             "Running an image needs root with CAP_SYS_ADMIN, outside the confinement of the packaged units."
@@ -181,8 +180,6 @@ def _fresh_image(config: Config, state: StateFile, name: str) -> Iterator[Wrappe
 
 @contextlib.contextmanager
 def _fresh_command(config: Config, state: StateFile, name: str) -> Iterator[WrapperClient]:
-    from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-
     command = config.service.command
     program = program_image(config, name) if name else None
     with disposable_directory("spare-instance-") as scratch, asyncio.Runner() as runner:

@@ -17,6 +17,9 @@ from replica_manager.records.standby_pair import cut_record, primary_record, rec
 from replica_manager.state.starting import Disks, Start, StartFacts, decide_start
 from replica_manager.system.directories import user_record
 from replica_manager.system.durable_files import remove_mark, replace_file
+lazy from replica_manager.state.backups.directory import list_backups
+lazy from replica_manager.state.backups.repository import Repository
+lazy from replica_manager.state.backups.restic import Restic, keys_directory
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -115,10 +118,6 @@ def evidence_of_state(config: Config, report: Reporter | None) -> str:
 
 def _place_of_backups(config: Config, report: Reporter | None) -> str:
     """Return where the cell has backups, if anywhere. Errors only warn: a new cell's repository may not exist yet."""
-    from replica_manager.state.backups.directory import list_backups
-    from replica_manager.state.backups.repository import Repository
-    from replica_manager.state.backups.restic import Restic, keys_directory
-
     rules, name = config.backup, config.cell.name
 
     def in_repository() -> object:

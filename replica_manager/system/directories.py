@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+lazy import hashlib
 
 DATA_VARIABLE = "SPARE_DATA_DIR"
 LOCAL = Path("var")
@@ -36,7 +37,5 @@ def shared_directory() -> Path:
 
 def user_record(cell: str, cell_file: Path, suffix: str = "") -> Path:
     """Return a file about one cell in the user's home, which outlasts the cell's directory and its disks."""
-    import hashlib  # `spare --help` loads this module, and must be quick.
-
     top = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
     return top / "spare/cells" / f"{cell}-{hashlib.sha256(bytes(cell_file)).hexdigest()[:16]}{suffix}"

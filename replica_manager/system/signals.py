@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Callable, Sequence
+lazy import asyncio
 
 
 def reset_inherited() -> None:
@@ -39,8 +40,6 @@ def handle_member_signals(
     *, stop: Callable[[str], None], stop_as_planned: Callable[[str], None], reload: Callable[[], None]
 ) -> None:
     """Handle SIGINT, SIGTERM and SIGHUP, in this order, in the running event loop. The first two get a reason."""
-    import asyncio  # `spare --help` loads this module, and must stay fast
-
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGINT, stop, "signal SIGINT")
     loop.add_signal_handler(signal.SIGTERM, stop_as_planned, "signal SIGTERM")

@@ -7,7 +7,6 @@ import pytest
 from click.testing import CliRunner
 
 from images.catalog import Catalog
-from replica_manager.admin import cell_view
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import load
 from replica_manager.deploy import catalog_users
@@ -70,8 +69,8 @@ def test_images_of_a_cell_of_hosts_stay_in_the_workstations_catalog(tmp_path: Pa
         domains = [Mock(image=running.image_id)] * (config.path == other)
         return Mock(answers=answers, newest=Mock(images={}), domains=lambda: domains)
 
-    for module in (cell_view, catalog_users):
-        monkeypatch.setattr(module, "look_at_servers", look)
+    monkeypatch.setattr(catalog_users, "look_at_servers", look)
+    monkeypatch.setattr("replica_manager.cli.image.look_at_servers", look)
     prune = ["image", "prune", "--keep", "1", "--yes", "-c", str(own)]
 
     assert "no server of it answers" in " ".join(CliRunner().invoke(spare, prune).output.split())

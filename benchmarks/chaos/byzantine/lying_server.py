@@ -27,6 +27,10 @@ from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.passive import body_digest
 from replica_manager.config.loader import load
 from replica_manager.protocol.requests import Outcome
+lazy from agreement.pbft.attested.evidence import CHECKED, Trail
+lazy from agreement.pbft.attested.pcrs import Statement
+lazy from replica_manager import cli
+lazy from replica_manager.server.byzantine import main as assembly
 
 LOOK_MS = 100
 FLOOD_ROUNDS = 200
@@ -192,9 +196,6 @@ class LyingCore(ByzantineCore):
 
     def _fork(self, victim: int, proposal: PrePrepare) -> None:
         """The trail is unbroken, and shows no conflict, because its anchor follows the first proposal (rule U3)."""
-        from agreement.pbft.attested.evidence import CHECKED, Trail
-        from agreement.pbft.attested.pcrs import Statement
-
         agreement: Any = self.replica.context
         attester, batch = agreement.attester, replace(proposal.batch, passive=(), random=os.urandom(RANDOM_BYTES))
         place = (proposal.view, proposal.slot, batch.digest)
@@ -234,9 +235,6 @@ class LyingCore(ByzantineCore):
 
 def main() -> None:
     """Run the command `spare` with `LyingCore` as the core of its server."""
-    from replica_manager import cli
-    from replica_manager.server.byzantine import main as assembly
-
     config = load(Path(sys.argv[sys.argv.index("--config") + 1]))
     if not config.fault_injection:
         sys.exit(f"{config.path} is no cell for tests: it lacks fault_injection = true")

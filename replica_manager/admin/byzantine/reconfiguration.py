@@ -42,6 +42,7 @@ from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.health import OF_BACKGROUND_WORK, SERVES, Effect
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import clients_of
+lazy from replica_manager.admin.pki.enrolments import NONCE_BYTES, known_enrolment
 
 LIMIT_S = 600.0
 """The default for each wait. The longest is that for a server's boot and state transfer."""
@@ -141,8 +142,6 @@ def _due_enrolments(config: Config, current: Membership, warn: Reporter) -> tupl
 
     Ask for the quotes, because a server that has just started may not have noticed a reboot yet.
     """
-    from replica_manager.admin.pki.enrolments import NONCE_BYTES, known_enrolment
-
     view, due, unseen = look_at_servers(config), {}, sorted(current.weights)
     pcrs, nonce = (config.byzantine.pcrs[0], config.byzantine.pcrs[1]), secrets.token_bytes(NONCE_BYTES)
     for server in sorted(view.answers.keys() & current.weights.keys()):

@@ -17,6 +17,7 @@ from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.schema import Config
 from replica_manager.records.standby_pair import clients_of, records_of
+lazy from replica_manager.admin.pki.enrolments import installed
 
 
 def create_key(directory: Path, name: str) -> bytes:
@@ -58,8 +59,6 @@ def membership_of(config: Config, keys: Mapping[str, bytes], origin: bytes = b""
 def _completed(config: Config, directory: Path, first: Membership) -> Membership:
     """Add the TPMs to the first membership, or its primary if `spare standby create` is making the cell a standby."""
     if config.cell.has_tpms:
-        from replica_manager.admin.pki.enrolments import installed
-
         if objection := (first := first.with_enrolments(installed(directory, first.weights))).objection():
             raise signing_files.SigningFileError(f"the cell cannot begin, because {objection}")
         return first

@@ -44,6 +44,7 @@ from replica_manager.records.standby_pair import as_standby, primary_record
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.standby.roles import require_may_start, warn_of_lost_records
 from replica_manager.system.durable_files import remove_mark
+lazy from replica_manager.deploy.hosts.recovery.ssh_trust import exposures
 
 
 def deploy(
@@ -131,8 +132,6 @@ def check_deployment(config: Config, options: Options, report: Report) -> None:
 
 
 def _warn_of_ssh_settings(config: Config, options: Options, report: Report) -> None:
-    from replica_manager.deploy.hosts.recovery.ssh_trust import exposures
-
     with contextlib.suppress(DeployError):  # If SSH cannot run, the first connection says so.
         for section in sections(config).values():
             for warning in exposures(Host.of(section), options):

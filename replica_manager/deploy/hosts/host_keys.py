@@ -32,6 +32,8 @@ from replica_manager.deploy.hosts.cell_file import sections_on, title
 from replica_manager.deploy.hosts.facts import Copy, Survey
 from replica_manager.deploy.hosts.safety import former_host_error, needs_bootstrap
 from replica_manager.system.durable_files import replace_file
+lazy from replica_manager.admin.pki.enrolments import install
+lazy from replica_manager.deploy.hosts.host_tpms import enrolments_to_install
 
 AUTHORITIES = ("authority.crt", OPERATORS_AUTHORITY)
 AUTHORITY_KEY = "authority.key"
@@ -115,8 +117,6 @@ class HostKeys:
     def _tpms_to_install(self) -> Mapping[int, Enrolment]:
         if not self._survey.config.cell.has_tpms:
             return {}
-        from replica_manager.deploy.hosts.host_tpms import enrolments_to_install
-
         return enrolments_to_install(self._survey, self._directory)
 
     def require_same_authority(self) -> None:
@@ -181,8 +181,6 @@ class HostKeys:
         if is_new:
             (self._directory / ".gitignore").write_text("*\n")
         for server, enrolment in self._tpms_to_install().items():
-            from replica_manager.admin.pki.enrolments import install
-
             install(self._directory, server, enrolment)
         if self._is_new_membership:
             erase_server_keys(self._survey.config, self._directory)

@@ -26,6 +26,7 @@ from replica_manager.protocol.control_errors import AccessDenied, ControlError, 
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.started_role import StartedRole, started_role
 from replica_manager.system.manual import locate_pages
+lazy from replica_manager.deploy.machine.membership import leave
 
 
 class Hosts:
@@ -158,8 +159,6 @@ class Hosts:
 
     def leave(self, server: int) -> None:
         if server in servers_here(self.config):
-            from replica_manager.deploy.machine.membership import leave
-
             leave(self.config, server, self.report)
         else:
             leave_from_afar(self.config, server, self.report)

@@ -21,6 +21,7 @@ from replica_manager.deploy.machine.storage_record import record_storage
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.records.home import record_home, require_no_copy
 from replica_manager.system.durable_files import make_mark, replace_file
+lazy from replica_manager.admin.pki.keys import cell_of
 
 ContentT = TypeVar("ContentT")
 LOST_AND_FOUND = "lost+found"
@@ -129,8 +130,6 @@ def _owner(config: Config) -> Owner:
 def _owner_of_state(paths: CellPaths) -> Owner | None:
     if owner := _read(paths.state_dir / OWNER_MARK, Owner):
         return owner
-    from replica_manager.admin.pki.keys import cell_of  # loads a large library
-
     # Use the certificates: release 0.1.0 wrote empty markers, and `spare keys init` may run before any is written.
     name = cell_of(paths.keys)
     return Owner(name, "", "") if name else None

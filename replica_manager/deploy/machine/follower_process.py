@@ -17,6 +17,7 @@ from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import StandbyError, other_cell, records_of
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.processes import ProcessIdentity, end_all, is_alive
+lazy from replica_manager.state.standby.follower import is_followed_here
 
 STOP_S = 5.0
 
@@ -50,8 +51,6 @@ def stop_with_cell(paths: CellPaths, report: Reporter) -> None:
 def note_missing_follower(config: Config, report: Reporter) -> None:
     """After the start of a cell in a pair, say how to start a follower, unless one runs on this machine."""
     for pair in filter(None, records_of(config).following):
-        from replica_manager.state.standby.follower import is_followed_here
-
         with suppress(ConfigError, StandbyError, OSError):
             if is_followed_here(config if config.cell.name == pair.standby else other_cell(config, pair)):
                 continue

@@ -49,6 +49,7 @@ from replica_manager.server.domains.disks import find_unused
 from replica_manager.state.presence import forget_promotion, record_presence
 from replica_manager.state.standby.roles import require_may_start
 from replica_manager.state.starting import Disks
+lazy from replica_manager.services.site import open_site
 
 
 class OneMachine:
@@ -103,13 +104,10 @@ class OneMachine:
         This builds the first image of an NFS site. Other sites have build steps, which run only if the operator asks.
         """
         has_site = self.config.service.listen == "framed" and self.config.path.with_name(DESCRIPTION_FILE).exists()
-        if has_site and not self.operator.dry_run:
-            from replica_manager.services.site import open_site
-
-            if image_problem(self.config, self.config.server[0]):
-                site = open_site(self.config.path.parent, catalog := local_catalog(self.config))
-                if site.description.nfs and site.description.name == self.config.service.image:
-                    site.build(catalog, self.operator.build_progress())
+        if has_site and not self.operator.dry_run and image_problem(self.config, self.config.server[0]):
+            site = open_site(self.config.path.parent, catalog := local_catalog(self.config))
+            if site.description.nfs and site.description.name == self.config.service.image:
+                site.build(catalog, self.operator.build_progress())
         return self.operator.checked_config()
 
     def apply(self, *, restarts_all: bool, limit_s: float | None) -> None:

@@ -8,7 +8,6 @@ import os
 import sys
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -29,9 +28,7 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.records.standby_pair import StandbyError, records_of
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import end_all
-
-if TYPE_CHECKING:
-    from images.services.gateway import GatewaySettings
+lazy from images.services.gateway import GatewaySettings, read_gateway_settings, write_gateway_settings
 
 START_S = 60.0
 STOP_S = 30.0
@@ -112,8 +109,6 @@ def restart_gateway(config: Config, report: Reporter) -> None:
 
 def restart_proxy(config: Config, report: Reporter) -> None:
     """Restart the proxy of a running cell. A gateway keeps its rules and secrets."""
-    from images.services.gateway import read_gateway_settings
-
     file = CellPaths.of(config).gateway_settings
     start_proxy(config, network_of(config), read_gateway_settings(file) if file.exists() else None, report)
 
@@ -135,8 +130,6 @@ def start_proxy(config: Config, network: CellNetwork, gateway: GatewaySettings |
         if gateway is None:
             paths.gateway_settings.unlink(missing_ok=True)
         else:
-            from images.services.gateway import write_gateway_settings
-
             # The supervisor restarts the gateway from this copy, so a half-edited description cannot keep it down.
             write_gateway_settings(gateway, paths.gateway_settings.parent)
         if gateway is not None or has_plain_proxy(config):

@@ -19,6 +19,8 @@ from replica_manager.deploy.machine.network.cell_network import CELL_MARK
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.control_results import TpmProof
 from replica_manager.system.processes import ProcessIdentity, end_all, is_alive, wait_for
+lazy from replica_manager.admin.pki import enrolments
+lazy from replica_manager.server.byzantine.tpm import Tpm, TpmError
 
 START_S, STOP_S = 30.0, 5.0
 
@@ -74,9 +76,6 @@ def install_tpms(config: Config, servers: Collection[int]) -> None:
     """Start the TPMs, and take the attestation keys of these servers, which do not run yet. Raises `ControlError`."""
     if not config.cell.has_tpms:
         return
-    from replica_manager.admin.pki import enrolments
-    from replica_manager.server.byzantine.tpm import Tpm, TpmError
-
     start_tpms(config)
     keys, shown = CellPaths.of(config).keys, {}
     for server in servers:

@@ -75,6 +75,9 @@ from replica_manager.state.presence import (
 from replica_manager.state.standby.roles import require_durable_pair
 from replica_manager.state.starting import Disks, Start
 from replica_manager.system.durable_files import make_mark, remove_mark, replace_file
+lazy from replica_manager.admin.byzantine.reconfiguration import try_to_enrol_tpms
+lazy from replica_manager.admin.pki.cell_keys import ensure_keys
+lazy from replica_manager.admin.pki.signing_keys import ensure_membership
 
 START_MARGIN_S = 60.0
 """Time allowed in addition to `boot_ms`, for keys, the first connections between servers and the first agreement."""
@@ -233,8 +236,6 @@ def bring_up(
 def repair_tpms(config: Config, report: Reporter) -> None:
     """Start the software TPMs that a running cell lacks, and enrol those that have restarted."""
     if config.cell.has_tpms:
-        from replica_manager.admin.byzantine.reconfiguration import try_to_enrol_tpms
-
         start_tpms(config)
         try_to_enrol_tpms(config, report)
 
@@ -307,8 +308,6 @@ def _start(
     install_tpms(config, [server.id for server in config.server])
     has_membership = fault_model(config.cell).has_membership
     if is_new and has_membership:
-        from replica_manager.admin.pki.signing_keys import ensure_membership
-
         ensure_membership(config, paths.keys, is_new_cell=True)
     attach_state_disks(config, report)
     if not is_new:
@@ -347,6 +346,4 @@ def issue_keys(config: Config, directory: Path, *, always: bool = False) -> Sequ
     Raises:
         KeysError: a file cannot be read or written, or belongs to another cell.
     """
-    from replica_manager.admin.pki.cell_keys import ensure_keys
-
     return ensure_keys(config, directory, always=always)

@@ -11,6 +11,13 @@ from pathlib import Path
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.proxy.client_pool import ClientPool
 from replica_manager.proxy.part import Context, Endpoint, Part
+lazy from replica_manager.proxy.fabric.broadcast import REQUEST_OVERHEAD_BYTES, Broadcasts
+lazy from replica_manager.proxy.fabric.channel import Cell, Channel
+lazy from replica_manager.proxy.fabric.files import Signer, read_genesis
+lazy from replica_manager.proxy.fabric.listener import FabricListener
+lazy from replica_manager.proxy.fabric.reach import watch_reach
+lazy from replica_manager.proxy.fabric.record import LastBlock
+lazy from replica_manager.proxy.fabric.streams import AtomicBroadcast
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,14 +37,6 @@ class FabricPart(Part):
 
     def __init__(self, settings: FabricSettings, context: Context) -> None:
         """Raises `ProcessError` if a file cannot be used."""
-        from replica_manager.proxy.fabric.broadcast import REQUEST_OVERHEAD_BYTES, Broadcasts
-        from replica_manager.proxy.fabric.channel import Cell, Channel
-        from replica_manager.proxy.fabric.files import Signer, read_genesis
-        from replica_manager.proxy.fabric.listener import FabricListener
-        from replica_manager.proxy.fabric.reach import watch_reach
-        from replica_manager.proxy.fabric.record import LastBlock
-        from replica_manager.proxy.fabric.streams import AtomicBroadcast
-
         assert context.door.certificate is not None, "the options demand TLS"
         signer = Signer.read(settings.msp)
         cell = Cell(ClientPool(context.port).send, context.cell_id, settings.accepted_ids, context.cell_run)

@@ -14,6 +14,12 @@ from replica_manager.intake.forwarding import IpNetwork
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.part import Context, Endpoint, Part
 from replica_manager.system.tcp import family_of
+lazy from replica_manager.proxy.nfs.clients import Clients
+lazy from replica_manager.proxy.nfs.listener import NfsListener
+lazy from replica_manager.proxy.nfs.memory import MemoryFile
+lazy from replica_manager.proxy.nfs.no_locks import refuse_locks
+lazy from replica_manager.proxy.nfs.own_machine import refusing_local_locks
+lazy from replica_manager.proxy.nfs.relay import Relay
 
 LOOPBACK_NETWORKS = (ip_network("127.0.0.0/8"), ip_network("::1"))
 _IP_FREEBIND = 15
@@ -43,8 +49,6 @@ class NfsSettings:
 @contextmanager
 def refusing_locks(portmapper: Address | None, tell: Callable[[str], None]) -> Iterator[socket.socket | None]:
     """Yield `NfsSettings.portmapper`. Without an address, the clients are on this machine; see `own_machine`."""
-    from replica_manager.proxy.nfs.own_machine import refusing_local_locks
-
     if portmapper is None:
         if os.geteuid():
             tell(f"warning: the proxy does not run as root, {_MAY_HANG}")
@@ -77,11 +81,6 @@ class NfsPart(Part):
     """Serves NFS clients."""
 
     def __init__(self, settings: NfsSettings, context: Context) -> None:
-        from replica_manager.proxy.nfs.clients import Clients
-        from replica_manager.proxy.nfs.listener import NfsListener
-        from replica_manager.proxy.nfs.memory import MemoryFile
-        from replica_manager.proxy.nfs.relay import Relay
-
         self._log, port = context.log, settings.listening.getsockname()[1]
         self._file = file = None if settings.memory is None else MemoryFile(settings.memory, port, context.log)
         clients = None if file is None else Clients(file.identity, file.memory, file.save)
@@ -115,8 +114,6 @@ class NfsPart(Part):
         return bool(self._listener.tasks)
 
     async def work(self) -> None:
-        from replica_manager.proxy.nfs.no_locks import refuse_locks
-
         if self._portmapper is not None:
             await refuse_locks(self._portmapper, lambda: self._log("nfs-lock", _LOCK_REFUSED))
 

@@ -4,6 +4,8 @@ import socket
 from dataclasses import dataclass, field
 
 from replica_manager.proxy.part import Context, Endpoint, Part
+lazy from replica_manager.proxy.postgresql.database import Database
+lazy from replica_manager.proxy.postgresql.listener import PostgresListener
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,9 +24,6 @@ class PostgresPart(Part):
     """Serves PostgreSQL clients. Their requests make no outside calls, so they go straight to the cell."""
 
     def __init__(self, settings: PostgresSettings, context: Context) -> None:
-        from replica_manager.proxy.postgresql.database import Database
-        from replica_manager.proxy.postgresql.listener import PostgresListener
-
         self._port = context.port
         self._database = Database(
             context.port,

@@ -6,7 +6,6 @@ These methods affect only this server. Whatever changes the cell is a request th
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -44,9 +43,7 @@ from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import monotonic_ms
-
-if TYPE_CHECKING:
-    from replica_manager.server.byzantine.host_watch import HostWatch
+lazy from replica_manager.server.byzantine.host_watch import HostWatch
 
 PIECE_BYTES = 1024 * 1024
 
@@ -111,8 +108,6 @@ async def open_endpoints(
 
 
 def _watch_hosts(config: Config, server: ByzantineServer, lifecycle: Lifecycle) -> HostWatch:
-    from replica_manager.server.byzantine.host_watch import HostWatch
-
     begin_maintenance = partial(server.maintenance.on_message, message=Maintenance(is_on=True))
     watch = HostWatch(config, server.id, server.record, begin_maintenance)
     lifecycle.repeat(LOOK_S, watch.look)

@@ -5,7 +5,7 @@ import contextlib
 import dataclasses
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -51,10 +51,9 @@ from replica_manager.system.event_loop import end_on_failure, from_any_thread
 from replica_manager.system.random_bytes import RandomBytes
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import handle_member_signals
-
-if TYPE_CHECKING:
-    from replica_manager.server.byzantine.tpm_worker import TpmWorker
-    from replica_manager.server.transfer.state_import import StateImport
+lazy from replica_manager.server.byzantine.importing import open_import
+lazy from replica_manager.server.byzantine.tpm_worker import TpmWorker
+lazy from replica_manager.server.transfer.state_import import StateImport, expecting_import
 
 OBSERVE_INTERVAL_S = 1.0
 NOTICE_S = 0.2
@@ -193,8 +192,6 @@ class _Assembly:
         return server
 
     def _open_tpm(self) -> TpmWorker:
-        from replica_manager.server.byzantine.tpm_worker import TpmWorker
-
         worker = TpmWorker(tpm_path(self._config, self._id))
         self._stack.push_async_callback(worker.close)
         return worker
@@ -296,12 +293,8 @@ class _Assembly:
             connect = StandbyService(directory, connect, is_new=imported is not None).connect
         if imported is None:
             if (began_with := read_import(log.storage)) is not None:
-                from replica_manager.server.transfer.state_import import expecting_import
-
                 connect = expecting_import(connect, *began_with, config.timeouts.state_ms / 1000)
             return connect, None
-        from replica_manager.server.byzantine.importing import open_import
-
         config = for_standby(config) if membership.pairing.source else config
         return connect, await open_import(config, log, self._events, imported, connect, self.lifecycle, self._stack)
 

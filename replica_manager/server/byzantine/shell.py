@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import Membership, client_name_of
@@ -33,10 +33,8 @@ from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
-
-if TYPE_CHECKING:
-    from replica_manager.server.byzantine.tpm_worker import TpmWorker
-    from replica_manager.server.transfer.state_import import StateImport
+lazy from replica_manager.server.byzantine.tpm_worker import TpmWorker
+lazy from replica_manager.server.transfer.state_import import StateImport
 
 TICK_MS_MAX = 50
 _NOBODY = -1

@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from agreement.identifiers import MemberId
 from replica_manager.config.defaults import proxy_deadline_s
@@ -50,9 +49,8 @@ from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system import compiled
 from replica_manager.system.clock import OffsetClock
-
-if TYPE_CHECKING:
-    from replica_manager.server.control.drills.commands import DrillCommands
+lazy from replica_manager.server.control.drills.commands import DrillCommands
+lazy from replica_manager.server.control.fault_commands import FaultCommands
 
 
 async def open_endpoints(
@@ -129,8 +127,6 @@ def _drill_commands(config: Config, server: ReplicaServer, lifecycle: Lifecycle)
     """Load the code for drills only if the configuration enables them."""
     if not config.drills.enabled:
         return None
-    from replica_manager.server.control.drills.commands import DrillCommands
-
     return DrillCommands(config, server, lifecycle)
 
 
@@ -140,8 +136,6 @@ def _inject_handler(
     """Load the code that injects faults only if the configuration enables it."""
     if not config.fault_injection:
         return refuse_injection
-    from replica_manager.server.control.fault_commands import FaultCommands
-
     return FaultCommands(config, clock, server.domains, specs, server.events).inject
 
 

@@ -12,6 +12,7 @@ from replica_manager.hypervisor.boot_image import image_name, open_catalog
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_methods import Control
 from replica_manager.server.control.control_socket import Handler
+lazy from images.approval_files import read_files, store_signed
 
 ParametersP = ParamSpec("ParametersP")
 ResultT = TypeVar("ResultT")
@@ -25,13 +26,9 @@ def image_handlers(config: Config, server: int) -> dict[str, Handler]:
         return image_name(config, server, wanted)
 
     def approvals() -> dict[str, bytes]:
-        from images.approval_files import read_files
-
         return dict(read_files(open_catalog(config)))
 
     def add_approval(content: str) -> str:
-        from images.approval_files import store_signed
-
         return store_signed(open_catalog(config), config.cell.name, config.approval.public_key, content.encode())
 
     return (

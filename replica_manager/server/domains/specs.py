@@ -1,7 +1,6 @@
 """Derives the specification of a domain from the configuration."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from images.manifest import COMMON_PROCESSOR
 from replica_manager.config.paths import CellPaths, slot_of
@@ -11,9 +10,8 @@ from replica_manager.hypervisor.command import with_program, wrapper_environment
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.server.domains.disks import disk_name
-
-if TYPE_CHECKING:
-    from images.programs import Program
+lazy from images.container_root import container_root, sandbox_root
+lazy from images.programs import Program
 
 GUEST_MEMORY_MIB_DEFAULT = 256
 
@@ -77,12 +75,8 @@ class DomainSpecs:
             image = boot_image(self._config, self._server.id, self.image_override or wanted or self._server.image)
         catalog = open_catalog(self._config)
         if self._config.hypervisor.driver == "lxc":
-            from images.container_root import container_root
-
             base: Path = container_root(catalog, image, slot_of(self._config))
         elif self._config.hypervisor.driver == "subprocess":
-            from images.container_root import sandbox_root
-
             base = sandbox_root(catalog, image)
         else:
             catalog.verify_boot_files(image)

@@ -32,6 +32,7 @@ from replica_manager.server.domains.local_domains import ConnectLink, LocalDomai
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.standby.journal import Journal
 from replica_manager.system.host_load import load_timeout
+lazy from exec_wrapper.protocol.nfs.payloads import is_refused_change
 
 BATCH_UPDATES, BATCH_BYTES = 1000, 4 * 1024 * 1024
 UPDATE_OVERHEAD_BYTES = 12
@@ -172,8 +173,6 @@ class Replicas:
         """A standby has the primary's image, so it refuses the same requests. Without images, its key may differ."""
         if any(server.image for server in self._config.server):
             return
-        from exec_wrapper.protocol.nfs.payloads import is_refused_change  # imported late: not in the trusted base
-
         if is_refused_change(asked.payload, answer.reply):
             options = "give it the primary's --front-key and --revision, or create the standby again"
             raise ReplicaFailed(f"it refuses the primary's NFS request {asked.sequence}; {options}")

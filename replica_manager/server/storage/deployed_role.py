@@ -3,16 +3,12 @@
 The host's records may have missed the promotion, so they must also admit every state that stems from the standby.
 """
 
-from typing import TYPE_CHECKING
-
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.records.standby_pair import StandbyError, deployed_records, role_file
 from replica_manager.server.storage.clean_stop import LOG
 from replica_manager.system.durable_files import replace_file
-
-if TYPE_CHECKING:  # A server of the default mode must not load PBFT.
-    from agreement.pbft.membership import Pairing
+lazy from agreement.pbft.membership import Pairing
 
 ORIGIN_FILE = "promoted-from"
 

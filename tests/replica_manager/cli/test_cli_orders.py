@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.admin import commands as orders
+from replica_manager.cli import commands as orders
 from replica_manager.deploy.machine import membership
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.processes import ProcessRecords

@@ -119,7 +119,7 @@ def test_a_command_fits_and_shows_no_partial_word(cell: FakeCell, words: str) ->
 def test_doctor_wraps_a_problem_but_not_the_command_that_fixes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     check = machine.Check("containers", "not found: " + "program, " * 12, "apt-get install" + " package" * 12)
     monkeypatch.setattr(output, "PLAIN_WIDTH", WIDTH)
-    monkeypatch.setattr(machine, "check_machine", lambda: [check])
+    monkeypatch.setattr("replica_manager.cli.about.check_machine", lambda: [check])
     *problem, fix = CliRunner().invoke(spare, ["doctor"]).stdout.splitlines()
     assert max(map(len, problem)) <= WIDTH
     assert "".join(problem).count("program,") == 12

@@ -47,6 +47,7 @@ from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.control_results import TpmProof
 from replica_manager.protocol.health import SERVES
+lazy from replica_manager.admin.pki.enrolments import NONCE_BYTES, known_enrolment
 
 LOCK_FILE = "host-recovery.lock"
 SETTLE_S = 20.0
@@ -196,8 +197,6 @@ class HostSite:
 
     def _require_reset(self, turn: Turn) -> None:
         """Give keys only to the machine with the enrolled TPM, and only after a reset. Stolen keys can fake neither."""
-        from replica_manager.admin.pki.enrolments import NONCE_BYTES, known_enrolment
-
         nonce, membership = os.urandom(NONCE_BYTES), current_membership(self._config)
         proof = checked(self._on_host(turn, "show_tpm", key=nonce.hex()), TpmProof, turn.server)
         shown = known_enrolment(self._keys, membership, turn.server, proof, self._config.byzantine.pcrs, nonce)

@@ -11,6 +11,8 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity, identify, variable_of
+lazy from replica_manager.config.address_plan import member_namespace
+lazy from replica_manager.deploy.machine.network import namespaces, topology
 
 ResultT = TypeVar("ResultT")
 
@@ -64,9 +66,6 @@ class NamespaceNetwork:
     """A `CellNetwork` with one network namespace per member, connected by bridges. It needs root."""
 
     def __init__(self, config: Config) -> None:
-        # Imported late, because importing pyroute2 takes about 100 ms.
-        from replica_manager.deploy.machine.network import topology
-
         self._config = config
         self._topology = topology
 
@@ -92,9 +91,6 @@ class NamespaceNetwork:
         return found
 
     def inside(self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
-        from replica_manager.config.address_plan import member_namespace
-        from replica_manager.deploy.machine.network import namespaces
-
         if kind == "proxy":
             return action()  # it may listen on this machine, and then enters the clients' network itself
         name = member_namespace(self._config.cell.name, member_id(kind, member))

@@ -29,6 +29,8 @@ from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.tally import Tally
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.host_load import LoadTimer
+lazy from images.errors import ImageCorrupt
+lazy from images.manifest import read_manifest
 
 TICK_S = 0.02
 SETTLE_S = 3.0
@@ -285,9 +287,6 @@ class ClientMeter:
 
 def probe_request(path: str, image_directory: Path) -> bytes:
     """Return a request for `path` at the site's `url`. An application may keep the host of a request for its links."""
-    from images.errors import ImageCorrupt  # imported late: many cells use no images
-    from images.manifest import read_manifest
-
     try:
         url = urlsplit(read_manifest(image_directory)[0].url or "")
     except ImageCorrupt:  # The domain runs without an image.

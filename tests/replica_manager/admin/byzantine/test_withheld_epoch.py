@@ -42,7 +42,7 @@ def test_two_servers_confirm_no_result_even_if_a_third_is_in_their_epoch(
 
 def test_the_trusted_membership_counts_even_if_the_cell_file_is_outdated(cell: FakeByzantineCell, monkeypatch) -> None:
     trusted = SimpleNamespace(f=2, epoch=1)
-    monkeypatch.setattr("replica_manager.config.signing_files.trusted_membership", lambda _keys: trusted)
+    monkeypatch.setattr("replica_manager.admin.cell_view.trusted_membership", lambda _keys: trusted)
     cell.stop(2)
     cell.stop(3)
     assert operations.explain(cell.config, 1)["outcome"] == "unconfirmed"

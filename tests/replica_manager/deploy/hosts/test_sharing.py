@@ -143,7 +143,9 @@ def test_a_command_on_a_host_finds_its_cell(tmp_path: Path, monkeypatch: pytest.
         return CliRunner().invoke(spare, words, env={"SPARE_CELL_NAME": cell, "SPARE_CONFIG": None}).output
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(installed, "installed_cells", functools.partial(installed.installed_cells, tmp_path))
+    monkeypatch.setattr(
+        "replica_manager.cli.options.installed_cells", functools.partial(installed.installed_cells, tmp_path)
+    )
     (first := tmp_path / "cell.toml").write_text(TEXT)
     assert f"{first}: " in output("cell", "check")
     assert "there is no such file" in output("undeploy", "--yes")
