@@ -8,11 +8,9 @@ import re
 import tomllib
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
-
-Document = TypeVar("Document")
 
 TEXT_BYTES_MAX: Final = 1 << 20
 """For a file that is written by hand."""

@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 POLL_S = 0.1
 """The longest pause. The first ones are shorter, because most conditions hold at once."""
@@ -11,8 +10,6 @@ TIMEOUT_S = 240.0
 """For what takes seconds on an idle machine."""
 BOOT_TIMEOUT_S = 900.0
 """For the start of a cell of four machines, half a minute on an idle machine."""
-
-Seen = TypeVar("Seen")
 
 
 def until[Seen](look: Callable[[], Seen], what: str = "the condition", timeout_s: float = TIMEOUT_S) -> Seen:

@@ -16,7 +16,6 @@ An attested cell also has the `ATTESTED` tables; see the package `attested`.
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
@@ -32,7 +31,6 @@ POSITION, NEW_VIEW, HANDOVER, ACCEPTANCE, PREPARED = b"p", b"n", b"h", b"a", b"c
 BATCH, LOGGED, STATE, FORGOTTEN = b"b", b"l", b"s", b"f"
 ATTESTED = PATH, ENTRY, ANCHOR, UNCHECKED, WISHES = b"t", b"e", b"q", b"u", b"w"
 _LAST_SLOT = 2**63
-_Record = TypeVar("_Record", bound=Value)
 
 
 class Position(Value, frozen=True):
@@ -117,7 +115,7 @@ class Stored:
         elif self.base is None:
             self.base = decode(value, type=AgreementState)
 
-    def table(self, table: bytes, kind: type[_Record]) -> dict[int, _Record]:
+    def table[Record: Value](self, table: bytes, kind: type[Record]) -> dict[int, Record]:
         """Return one of the `ATTESTED` tables. Raises `StorageError` if a record is damaged."""
         try:
             return {key: msgspec.msgpack.decode(data, type=kind) for key, data in self.attested.get(table, {}).items()}

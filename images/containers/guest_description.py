@@ -1,7 +1,7 @@
 """The parts of the guest's description that depend on `[container]`. `configuration.resolve` must have run first."""
 
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -12,7 +12,6 @@ from images.services.schema import Command, Container, Daemon, Process, ServiceD
 PROCESS_NAME: Final = "container"
 STAGED_FILES: Final = f"{CONTAINER_ROOT}.files"
 """Where the build puts each `[[file]]`. The set-up moves it into the tree, whose links only it can resolve safely."""
-_Program = TypeVar("_Program", Command, Daemon, Process, Worker)
 
 
 def application(container: Container) -> guest.Process:
@@ -36,7 +35,7 @@ def with_container_defaults(service: ServiceDescription, container: Container) -
     The environment is removed, because the guest's own programs must not get an image's `PATH` or `LD_PRELOAD`.
     """
 
-    def completed(program: _Program) -> _Program:
+    def completed[Program: (Command, Daemon, Process, Worker)](program: Program) -> Program:
         directory = program.directory or container.directory
         return structs.replace(program, user=program.user or container.user, directory=directory)
 

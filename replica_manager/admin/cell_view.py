@@ -7,7 +7,7 @@ member serves its clients. It is down only if a server that is part of a quorum 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -52,7 +52,6 @@ _CUT_OFF = (Kind.LEFT_CELL, Kind.NO_QUORUM, Kind.NO_LEADER)
 """A server with one of these conditions does not know what the rest of the cell does."""
 
 Answer = Status
-FiguresT = TypeVar("FiguresT", Outbox, Store)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +173,7 @@ class CellView:
         """The used bytes and the quota of the record store; None if they are unknown, or there is none."""
         return self._figures([answer.store for answer in self.answers.values() if answer.store])
 
-    def _figures(self, reports: Sequence[FiguresT]) -> FiguresT | None:
+    def _figures[FiguresT: (Outbox, Store)](self, reports: Sequence[FiguresT]) -> FiguresT | None:
         """For each field, drop the `liars_max` highest values and take the next, so that no liar can choose it."""
         if len(reports) <= self.liars_max:
             return None

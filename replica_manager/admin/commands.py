@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import connect_to_servers, find_hung
@@ -19,7 +19,6 @@ REQUEST_LIMIT_S = 120.0
 TOLD_EVERY = 100
 """`resolve_all` reports its progress after this many requests."""
 
-ResultT = TypeVar("ResultT")
 Confirm = Callable[[Sequence[str]], bool]
 """Shows the steps of a plan, and returns whether to execute it."""
 

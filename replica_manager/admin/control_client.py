@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -24,7 +24,6 @@ from replica_manager.protocol.control_roles import UNAUTHORIZED
 ANSWER_TIMEOUT_S = 10.0
 CHUNK_BYTES = 64 * 1024
 ERROR_LENGTH_MAX = 300
-ResultT = TypeVar("ResultT")
 
 
 class ControlClient:
@@ -81,7 +80,7 @@ class ControlClient:
         self._socket.close()
 
     @overload
-    def call(self, method: Call[ResultT]) -> ResultT: ...
+    def call[ResultT](self, method: Call[ResultT]) -> ResultT: ...
     @overload
     def call(self, method: str, **params: Any) -> Any: ...
     def call(self, method: Call[Any] | str, **params: Any) -> Any:
@@ -98,7 +97,7 @@ class ControlClient:
         return self._read(call, _value(response, response.result))
 
     @overload
-    def stream(self, method: Call[AsyncIterator[ResultT]]) -> Iterator[ResultT]: ...
+    def stream[ResultT](self, method: Call[AsyncIterator[ResultT]]) -> Iterator[ResultT]: ...
     @overload
     def stream(self, method: str, **params: Any) -> Iterator[Any]: ...
     def stream(self, method: Call[Any] | str, **params: Any) -> Iterator[Any]:

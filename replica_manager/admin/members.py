@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect
@@ -16,7 +16,6 @@ from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.protocol.control_methods import Call
 from replica_manager.protocol.identifiers import member_name
 
-ResultT = TypeVar("ResultT")
 Connector = Callable[[Config, MemberId, float], AbstractContextManager[ControlClient]]
 OnMissing = Callable[[MemberId, ControlError], None]
 """Receives each member that a result does not cover, and the reason."""

@@ -9,7 +9,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image_roll import show_roll_outs
-from replica_manager.cli.options import FunctionT, Settings, config_option, output_option, require_servers
+from replica_manager.cli.options import Settings, config_option, output_option, require_servers
 from replica_manager.cli.output import console, print_json, state_text, table, time_text
 lazy from images.approval_files import sign_statement
 lazy from images.approval_key import make_key, read_key
@@ -34,7 +34,7 @@ key_option = click.option(
 )
 
 
-def _statement_options(function: FunctionT) -> FunctionT:
+def _statement_options[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     function = click.option(
         "-s", "--server", "servers", type=int, multiple=True, help="Apply only to this server. May be repeated."
     )(function)

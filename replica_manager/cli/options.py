@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -19,7 +19,6 @@ lazy from replica_manager.protocol.modes import ModeName
 lazy from replica_manager.records.home import recorded_home, require_no_copy, require_own_members, require_present
 lazy from replica_manager.system.required_mounts import require_mounted
 
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 DEFAULT_FILE = "spare.toml"
 _FILE_VARIABLE = "SPARE_CONFIG"
 _READING = {
@@ -172,21 +171,21 @@ def output_option[FunctionT: Callable[..., Any]](function: FunctionT) -> Functio
     )(function)
 
 
-def number_option(
+def number_option[FunctionT: Callable[..., Any]](
     flag: str, bounds: click.IntRange | click.FloatRange, *, default: float, help: str | None = None
 ) -> Callable[[FunctionT], FunctionT]:
     """Return an option that takes a number, and shows its default."""
     return click.option(flag, type=bounds, default=default, show_default=True, help=help)
 
 
-def choice_option(
+def choice_option[FunctionT: Callable[..., Any]](
     flag: str, choices: Sequence[str], *, default: str, help: str | None = None
 ) -> Callable[[FunctionT], FunctionT]:
     """Return an option that takes one of `choices`, and shows its default."""
     return click.option(flag, type=click.Choice(choices), default=default, show_default=True, help=help)
 
 
-def driver_option(summary: str | None = None) -> Callable[[FunctionT], FunctionT]:
+def driver_option[FunctionT: Callable[..., Any]](summary: str | None = None) -> Callable[[FunctionT], FunctionT]:
     """Return the option `--driver`."""
     return choice_option("--driver", ["libvirt", "lxc", "subprocess"], default="libvirt", help=summary)
 

@@ -11,7 +11,7 @@ from rich.cells import cell_len, set_cell_size
 
 from replica_manager.admin.operations import operations_of
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import FunctionT, Settings, config_option, output_option, plan_options
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import console, inert, is_wide, paragraph, print_json, state_text, table, time_text
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.config.schema import Config
@@ -40,7 +40,7 @@ def outbox(context: click.Context, output: str) -> int | None:
     return None
 
 
-def _selection(what: str) -> Callable[[FunctionT], FunctionT]:
+def _selection[FunctionT: Callable[..., Any]](what: str) -> Callable[[FunctionT], FunctionT]:
     def add(function: FunctionT) -> FunctionT:
         function = click.argument("ids", nargs=-1)(function)
         function = click.option("--all", "is_all", is_flag=True, help=f"{what} every item.")(function)

@@ -1,8 +1,11 @@
 """The options of `spare init` and `spare service new` that say where a new cell runs."""
 
+from collections.abc import Callable
+from typing import Any
+
 import click
 
-from replica_manager.cli.options import FunctionT, choice_option, number_option
+from replica_manager.cli.options import choice_option, number_option
 lazy from replica_manager.deploy.errors import DeployError
 lazy from replica_manager.deploy.hosts.cell_file import Host
 lazy from replica_manager.deploy.hosts.new_cell import NewFront, Placement
@@ -43,7 +46,7 @@ _OPTIONS = (
 )
 
 
-def placement_options(function: FunctionT) -> FunctionT:
+def placement_options[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Add the options that `read_placement` takes."""
     for option in reversed(_OPTIONS):
         function = option(function)

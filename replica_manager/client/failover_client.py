@@ -10,7 +10,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from replica_manager.client.errors import CellUnreachable, ClientClosed, SessionBusy
 from replica_manager.client.failover_core import FailoverCore
@@ -136,7 +136,6 @@ class ServerLine(asyncio.Protocol):
 
 # -- the client ------------------------------------------------------------------------------------------------
 
-ResultT = TypeVar("ResultT")
 OnOpened = Callable[[ClientId | None], None]
 OnDecided = Callable[[Outcome, bytes], None]
 Dial = Callable[[asyncio.Protocol, Address], Awaitable[asyncio.Transport]]
@@ -299,7 +298,7 @@ class FailoverClient:
         self.submit(client, payload, lambda outcome, reply: _resolve(future, (outcome, reply)))
         return await self._awaited(future)
 
-    async def _awaited(self, future: asyncio.Future[ResultT]) -> ResultT:
+    async def _awaited[ResultT](self, future: asyncio.Future[ResultT]) -> ResultT:
         self._waiting.add(future)
         try:
             return await future

@@ -9,7 +9,7 @@ import typing
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Meta
@@ -20,8 +20,6 @@ from replica_manager.config.findings import Report, closest, did_you_mean, escap
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, key_spellings
 lazy from replica_manager.config.hints import value_hint
-
-Section = TypeVar("Section", bound=msgspec.Struct)
 
 _STAND_INS: Mapping[type, Any] = {str: "unnamed", int: -1}
 _VALUE_CHARACTERS_MAX = 60

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -49,7 +49,6 @@ from replica_manager.state.nfs.moving import NfsMover
 from replica_manager.state.standby.roles import require_no_role, require_unpaired
 from replica_manager.system.durable_files import remove_mark, replace_file
 
-T = TypeVar("T")
 CALL_S: Final = 150.0
 """Longer than a server waits for its open requests."""
 

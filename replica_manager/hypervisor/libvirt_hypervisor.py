@@ -10,7 +10,7 @@ import time
 import uuid
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, ParamSpec
+from typing import Any, Final
 
 from replica_manager.hypervisor.console import cut_console
 from replica_manager.hypervisor.cpu_share import set_cpu_share
@@ -116,7 +116,6 @@ def look_at_process(record: MachineRecord, life: MachineRun | None) -> None:
 
 # -- the hypervisor --------------------------------------------------------------------------------------------
 
-Arguments = ParamSpec("Arguments")
 
 END_EVENT_TIMEOUT_S: Final = 1.0
 """How long `destroy` waits for the domain's stop to be reported, so that events stay in order."""
@@ -233,7 +232,7 @@ class LibvirtHypervisor:
             raise UnknownDomain(f"Domain {domain_id} is not defined here.")
         return record
 
-    async def _in_turn(
+    async def _in_turn[**Arguments](
         self,
         record: MachineRecord,
         work: Callable[Arguments, Coroutine[Any, Any, None]],

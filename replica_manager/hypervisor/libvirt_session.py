@@ -7,15 +7,12 @@ from collections.abc import Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from replica_manager.hypervisor.domain_form import DomainForm
 from replica_manager.hypervisor.embedded_root import adopt_orphans, keep_capabilities, prepare_root, reap_machines
 from replica_manager.hypervisor.interface import DomainState
 from replica_manager.hypervisor.libvirt_driver import EMBEDDED_URI, LibvirtConnection
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 THREADS_MAX: Final = 4
 """Concurrent libvirt calls: enough for operations on two domains, one observation and one boot."""
@@ -89,14 +86,14 @@ class LibvirtSession:
         await self.in_thread(self.connection.close)
         self._threads.shutdown(wait=False)
 
-    async def in_thread(
+    async def in_thread[**Arguments, Result](
         self, call: Callable[Arguments, Result], *arguments: Arguments.args, **keywords: Arguments.kwargs
     ) -> Result:
         """Run a call that may block in one of the session's threads."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._threads, lambda: call(*arguments, **keywords))
 
-    async def in_thread_reaping(
+    async def in_thread_reaping[**Arguments, Result](
         self, call: Callable[Arguments, Result], *arguments: Arguments.args, **keywords: Arguments.kwargs
     ) -> Result:
         """Like `in_thread`, but reap exited QEMU processes meanwhile, because the call may wait for that."""

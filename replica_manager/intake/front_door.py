@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from replica_manager.config.schema import Config
 from replica_manager.intake.arrival import PARTIAL_MS_MAX, Arrival, HeldBytes
@@ -127,9 +127,6 @@ class Connection(asyncio.Protocol):
         """Abort the connection, because the server is stopping."""
         if self._transport is not None:
             self._transport.abort()
-
-
-ConnectionT = TypeVar("ConnectionT", bound=Connection)
 
 
 class ClientListener[ConnectionT: Connection]:

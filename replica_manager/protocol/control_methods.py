@@ -9,7 +9,7 @@ import inspect
 import typing
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import cached_property
-from typing import Annotated, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar
+from typing import Annotated, Any, Concatenate, Literal, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -22,10 +22,6 @@ from replica_manager.protocol.control_results import Document, Number
 from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, LOCAL, MEMBER, VIEWER, Audit, Rule
 from replica_manager.protocol.drills import DrillOrder
 from replica_manager.protocol.status import Record, Status
-
-ParametersP = ParamSpec("ParametersP")
-ResultT = TypeVar("ResultT")
-ResultT_co = TypeVar("ResultT_co", covariant=True)
 
 Handler = Callable[[dict[str, Any]], Any]
 """Takes a request's parameters as JSON. Returns the result, an awaitable of it, or an async iterator for a stream."""
@@ -105,7 +101,7 @@ def checked_parameters[ResultT](parameters: object, kind: type[ResultT], context
 
 
 class _Declare(Protocol):
-    def __call__(
+    def __call__[ResultT, **ParametersP](
         self, declaration: Callable[Concatenate[Any, ParametersP], ResultT], /
     ) -> Method[ParametersP, ResultT]: ...
 

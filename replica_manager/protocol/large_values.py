@@ -9,7 +9,7 @@ See docs/internals/decisions.md, 0031.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import msgspec
 
@@ -23,7 +23,6 @@ _BIN_32 = 0xC6
 _BIN_32_HEADER_BYTES = 5
 """Source: the msgpack specification, `bin 32`: the format of byte strings from 64 KiB on."""
 
-StructT = TypeVar("StructT", bound=msgspec.Struct)
 
 _fields_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 

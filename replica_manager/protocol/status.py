@@ -8,7 +8,7 @@ No value has a bound here. Of a server that may lie, only what passes `byzantine
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 from msgspec import Struct, field
@@ -21,15 +21,14 @@ from replica_manager.protocol.following import StandbyStatus
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.modes import ByzantineMode
 
-FieldsP = ParamSpec("FieldsP")
-RecordT = TypeVar("RecordT", bound="Record")
-
 
 class Record(Struct, frozen=True, dict=True):
     """A struct that keeps its JSON form, so that it is passed on with the keys that it came with, and no others."""
 
     @classmethod
-    def of(cls: Callable[FieldsP, RecordT], *values: FieldsP.args, **fields: FieldsP.kwargs) -> RecordT:
+    def of[**FieldsP, RecordT: Record](
+        cls: Callable[FieldsP, RecordT], *values: FieldsP.args, **fields: FieldsP.kwargs
+    ) -> RecordT:
         """Return a record whose JSON form has only the given fields."""
         record = cls(*values, **fields)
         record.__dict__["document"] = record._encoded([*record.__struct_fields__[: len(values)], *dict(fields)])

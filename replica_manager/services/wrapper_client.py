@@ -5,7 +5,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.protocol import wire
@@ -16,8 +16,6 @@ FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 PART_BYTES_MAX: Final = 256 * 1024
 """The default of a cell, so that a snapshot is split into the same parts."""
 _READ_BYTES: Final = 1024 * 1024
-
-Answer = TypeVar("Answer")
 
 
 class WrapperClient:
@@ -106,7 +104,7 @@ class WrapperClient:
         except OSError as error:
             raise self._failure(error) from error
 
-    def receive(self, kind: type[Answer]) -> Answer:
+    def receive[Answer](self, kind: type[Answer]) -> Answer:
         """Return the next message, which must be of type `kind`."""
         while not self._inbox:
             try:

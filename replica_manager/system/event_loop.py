@@ -5,11 +5,9 @@ import contextlib
 import sys
 import traceback
 from collections.abc import Callable, Collection, Coroutine, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from replica_manager.system.open_files import follow_output
-
-ResultT = TypeVar("ResultT")
 
 
 def run[ResultT](main: Coroutine[Any, Any, ResultT]) -> ResultT:

@@ -5,7 +5,7 @@ The timeouts are fixed, so tests can state exact times. All recorded times count
 
 import random
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -46,9 +46,6 @@ SETTINGS = AgreementSettings(
     crash_timeout_ms=2_000,
     slots_in_flight_max=4,
 )
-
-Core = TypeVar("Core", Node, Witness)
-Kind = TypeVar("Kind")
 
 
 def entry(number: int, origin: MemberId = S0, payload: bytes = b"x") -> Entry:
@@ -166,7 +163,7 @@ class Scripted[Core: (Node, Witness)]:
         for record in (self._sent, self._events, self.deliveries, self.writes):
             record.clear()
 
-    def sent(self, kind: type[Kind], to: MemberId | None = None) -> list[Kind]:
+    def sent[Kind](self, kind: type[Kind], to: MemberId | None = None) -> list[Kind]:
         """Return the messages of one kind, to one member or to all."""
         return [one for _, receiver, one in self._sent if isinstance(one, kind) and to in (None, receiver)]
 
@@ -178,7 +175,7 @@ class Scripted[Core: (Node, Witness)]:
         """Return the receiver of each message of one kind."""
         return [receiver for _, receiver, one in self._sent if isinstance(one, kind)]
 
-    def reported(self, kind: type[Kind]) -> list[Kind]:
+    def reported[Kind](self, kind: type[Kind]) -> list[Kind]:
         """Return the events of one kind."""
         return [event for _, event in self._events if isinstance(event, kind)]
 

@@ -5,7 +5,7 @@ the harnesses check that the correct servers still agree.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.msgpack import encode
 from msgspec.structs import replace
@@ -66,7 +66,6 @@ from tests.replica_manager.byzantine.lockstep import TICK_MS, Cell
 MESSAGES_PER_CELL = 500
 MESSAGES_PER_TICK = 50
 SAMPLES_PER_KIND = 6
-T = TypeVar("T")
 
 
 def samples(messages: Iterable[Any]) -> list[bytes]:

@@ -21,15 +21,12 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from replica_manager.deploy.machine.network import namespaces
 from tests.hosts import containers
 from tests.hosts.guest_root import RELEASE, guest_root
 from tests.needs import need
 from tests.waiting import until
-
-ValueT = TypeVar("ValueT")
 
 SUBNET = "192.0.2"
 """Reserved for documentation by RFC 5737."""
@@ -304,7 +301,7 @@ class Bed:
         subprocess.run(["cp", "-a", path, self.shared], check=True)
         return f"/mnt/{path.name}"
 
-    def call(self, action: Callable[[], ValueT]) -> ValueT:
+    def call[ValueT](self, action: Callable[[], ValueT]) -> ValueT:
         """Call a function on the bridge. The sockets that it opens stay there."""
         return namespaces.call_in(self._network, action)
 

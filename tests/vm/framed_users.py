@@ -6,7 +6,7 @@ from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.deploy.machine.network import namespaces
@@ -16,7 +16,6 @@ from replica_manager.protocol.requests import Outcome
 from tests.vm.vm_cell import OperatedCell
 from tests.waiting import TIMEOUT_S
 
-Result = TypeVar("Result")
 Answer = tuple[Outcome, bytes]
 
 
@@ -34,7 +33,7 @@ class FramedUsers:
             server: self.run(FramedClient.connect(address.host, address.port)) for server, address in addresses.items()
         }
 
-    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` to its end."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(TIMEOUT_S)
 

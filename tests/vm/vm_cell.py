@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from images.catalog import Image
 from images.overlay import PROJECT_ROOT
@@ -30,9 +30,6 @@ from replica_manager.deploy.machine.up import stored_config
 from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity
 from tests.waiting import BOOT_TIMEOUT_S, until
-
-CellT = TypeVar("CellT", bound="OperatedCell")
-
 
 STALL_START_MS = 15_000
 """On busy processors, a domain that was just resumed takes seconds to vote. It must not be replaced for that."""

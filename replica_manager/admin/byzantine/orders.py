@@ -8,7 +8,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -32,7 +32,6 @@ from replica_manager.protocol.requests import Outcome
 POLL_S = 0.1
 ASK_LIMIT_S = 30.0
 """For all calls to one server together, so that it cannot hold a command by answering slowly."""
-ResultT = TypeVar("ResultT")
 
 
 def ask_servers[ResultT](

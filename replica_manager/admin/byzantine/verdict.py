@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 
@@ -25,8 +24,6 @@ from replica_manager.protocol.health import SERVES, Condition, Effect, Kind
 from replica_manager.protocol.modes import PASSIVE_SERVER_MODES, TPM_MODES
 from replica_manager.protocol.status import Status
 
-ValueT = TypeVar("ValueT", bound=Hashable)
-AnswerT = TypeVar("AnswerT")
 DISAGREES = "disagrees"
 _ABSENCES = {
     "no answer": "does not answer",

@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -41,7 +41,6 @@ UNTRUSTED_LIMIT_S = 30.0
 TEXT_LENGTH_MAX = 10_000
 
 Event = Mapping[str, Any]
-RowT = TypeVar("RowT")
 
 
 class _Shape(msgspec.Struct):

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.events.reader import EventQuery, read_events
@@ -40,8 +40,6 @@ from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.status import NO_STATUS, Domain, Status
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
 from replica_manager.system.processes import ProcessIdentity, identify, send, wait_for, wait_until_ended
-
-ResultT = TypeVar("ResultT")
 
 POLL_S = 0.05
 WAIT_TIMEOUT_S = 300.0
@@ -171,7 +169,7 @@ class LocalCell:
         """The network namespace from which clients reach the cell; empty for a cell on 127.0.0.1."""
         return namespace_name(self.config.cell.name, "clients") if self.config.cell.network == "namespaces" else ""
 
-    def among_clients(self, action: Callable[[], ResultT]) -> ResultT:
+    def among_clients[ResultT](self, action: Callable[[], ResultT]) -> ResultT:
         """Run `action` in the clients' network. Sockets and processes that it creates stay in that network."""
         return namespaces.call_in(self.clients_namespace, action) if self.clients_namespace else action()
 
@@ -235,7 +233,7 @@ class LocalCell:
         return {row.domain: row for status in self.all_statuses() for row in status.own_domains}
 
     @overload
-    def call(self, server: int, method: Call[ResultT]) -> ResultT: ...
+    def call[ResultT](self, server: int, method: Call[ResultT]) -> ResultT: ...
     @overload
     def call(self, server: int, method: str, **parameters: Any) -> Any: ...
     def call(self, server: int, method: Any, **parameters: Any) -> Any:

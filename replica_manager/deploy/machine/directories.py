@@ -8,7 +8,6 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -23,7 +22,6 @@ from replica_manager.records.home import record_home, require_no_copy
 from replica_manager.system.durable_files import make_mark, replace_file
 lazy from replica_manager.admin.pki.keys import cell_of
 
-ContentT = TypeVar("ContentT")
 LOST_AND_FOUND = "lost+found"
 """The root of an empty file system has this entry."""
 KNOWN_STATE = ("keys", "log", LOST_AND_FOUND)

@@ -16,7 +16,7 @@ decides who may send what. The rules G1 to G13 are in docs/internals/rules.md. T
 import json
 from collections import deque
 from collections.abc import Callable, Generator, Hashable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from exec_wrapper.protocol import outside_messages as m
 from replica_manager.protocol.requests import Outcome
@@ -104,8 +104,7 @@ class _Queue(NamedTuple):
 
 
 Output = Order | Send | Reply | Noted
-_Result = TypeVar("_Result")
-_Task = Generator[Order | Send | _Sleep | _Queue, Any, _Result]
+type _Task[Result] = Generator[Order | Send | _Sleep | _Queue, Any, Result]
 
 
 class _Decided(NamedTuple):

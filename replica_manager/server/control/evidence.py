@@ -11,7 +11,7 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,8 +31,6 @@ from replica_manager.system.system_calls import memfd_create
 
 RESULTS_KEPT = 64
 COMMAND = (sys.executable, "-P", "-m", "replica_manager.admin.disputes.evidence")
-
-Result = TypeVar("Result")
 
 
 class Masker:

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import ParamSpec, TypeVar
 
 from images.errors import ImageError
 from replica_manager.config.schema import Config
@@ -13,9 +12,6 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_methods import Control
 from replica_manager.server.control.control_socket import Handler
 lazy from images.approval_files import read_files, store_signed
-
-ParametersP = ParamSpec("ParametersP")
-ResultT = TypeVar("ResultT")
 
 
 def image_handlers(config: Config, server: int) -> dict[str, Handler]:

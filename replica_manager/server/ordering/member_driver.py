@@ -21,7 +21,7 @@ the writes, frames and slots.
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from agreement.changes import Change
 from agreement.identifiers import MemberId
@@ -70,9 +70,6 @@ class AgreementCounters:
     """The part of `message_count` that went to witnesses."""
     pass_count: int = 0
     """Passes of the driver."""
-
-
-CoreT = TypeVar("CoreT", bound=MemberCore)
 
 
 class MemberDriver[CoreT: MemberCore]:

@@ -5,7 +5,7 @@ The messages posted to a member in one event loop iteration are sent as one fram
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.codec import PeerCodec
@@ -13,8 +13,6 @@ from replica_manager.server.peers.errors import LinkRefused
 from replica_manager.server.peers.interface import ChannelHandler as ChannelHandler
 from replica_manager.server.peers.interface import PeerHandler, PeerTransport
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
-
-MessageT = TypeVar("MessageT")
 
 
 class PeerChannel[MessageT]:

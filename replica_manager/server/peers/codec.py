@@ -7,13 +7,11 @@ Source: the msgpack specification, formats `fixarray`, `array 16`, `array 32`.
 
 import struct
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from replica_manager.server.peers.errors import LinkRefused, MessageTooLarge, RefusalReason
-
-MessageT = TypeVar("MessageT")
 
 MESSAGES_PER_FRAME_MAX = 0xFFFF
 JOINED_BYTES_MAX = 512 * 1024

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Callable
-from typing import ParamSpec, Protocol, cast
+from typing import Protocol, cast
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
@@ -19,8 +19,6 @@ USER_TIMEOUT_MS = 3000
 """The connection breaks if data stays unacknowledged for this long, which is less than the default crash timeout."""
 KEEPALIVE_S = 1
 KEEPALIVE_PROBES = 3
-
-_P = ParamSpec("_P")
 
 
 class ConnectionOwner(Protocol):
@@ -177,7 +175,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         if not self.closed.done():
             self.closed.set_result(None)
 
-    def _run(self, step: Callable[_P, list[bytes] | None], *args: _P.args, **kwargs: _P.kwargs) -> list[bytes]:
+    def _run[**P](self, step: Callable[P, list[bytes] | None], *args: P.args, **kwargs: P.kwargs) -> list[bytes]:
         """Run one step of the link and write its output. Close the connection if the step raises `LinkRefused`."""
         assert self._transport is not None
         frames: list[bytes] | None = None

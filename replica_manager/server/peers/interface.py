@@ -6,12 +6,10 @@ agreement on its timers, and voting when a link comes up or `ResyncNeeded` is re
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import RefusalReason
-
-MessageT = TypeVar("MessageT")
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ serves.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import TypeVar
 
 from replica_manager.config.schema import Config
 from replica_manager.protocol.applying import STANDBY, Append, Cut, Piece, Progress
@@ -22,7 +21,6 @@ from replica_manager.server.standby.replicas import Replicas
 
 BUSY_S, POLL_S = 30.0, 0.01
 STREAMED_BYTES = 1024 * 1024
-ResultT = TypeVar("ResultT")
 
 
 class Applier:
@@ -136,7 +134,7 @@ class Applier:
         self._on_promoted()
         return {}
 
-    async def _in_thread(self, action: Callable[[], ResultT]) -> ResultT:
+    async def _in_thread[ResultT](self, action: Callable[[], ResultT]) -> ResultT:
         try:
             return await asyncio.to_thread(action)
         except ArchiveError as error:

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +40,6 @@ RECORD_BYTES = 200
 FOLLOWING_RECORDS_MAX = 4096
 _EVERYTHING = 2**63
 """A position beyond every sequence number."""
-ResultT = TypeVar("ResultT")
 
 
 _NOTES, _DIRECTORY = "notes.json", "archive"
@@ -169,7 +168,7 @@ class UpdateArchive:
             detail = f"updates are dropped before they are archived: {problem}"
             self._report("limit_reached", {"limit": "archive", "detail": detail})
 
-    async def _in_thread(self, action: Callable[..., ResultT], *arguments: Any) -> ResultT:
+    async def _in_thread[ResultT](self, action: Callable[..., ResultT], *arguments: Any) -> ResultT:
         # A write must not be lost because the task that has asked for it is cancelled at a shutdown.
         return await asyncio.shield(asyncio.wrap_future(self._thread.submit(action, *arguments)))
 
@@ -278,7 +277,7 @@ class UpdateArchive:
         await self._on(timeline, store)
         self._problem = ""
 
-    async def _on(self, timeline: int, action: Callable[[], ResultT]) -> ResultT:
+    async def _on[ResultT](self, timeline: int, action: Callable[[], ResultT]) -> ResultT:
         """Run `action` in the thread, if the server is still on the timeline that the caller has seen."""
 
         def checked() -> ResultT:

@@ -7,7 +7,7 @@ import tarfile
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from msgspec.structs import replace
 
@@ -24,7 +24,6 @@ from replica_manager.system import scratch
 STATE_FILE = "backup.state"
 MASKED = ".xor"
 _PIECE_BYTES = 1 << 20
-ContentT = TypeVar("ContentT", Base, Volume)
 
 
 class UnreadableBase(ArchiveError):
@@ -62,7 +61,9 @@ class Repository:
         """List the snapshots; see `read_catalog`."""
         return read_catalog(self.restic.snapshots(["spare"]), self.cell, accepts_other=accepts_other)
 
-    def store(self, directory: Path, content: ContentT, added: Sequence[str] = ()) -> ContentT:
+    def store[ContentT: (Base, Volume)](
+        self, directory: Path, content: ContentT, added: Sequence[str] = ()
+    ) -> ContentT:
         """Store `directory`, which `content` describes, and read it back. If the result has a mask, the files keep it.
 
         If `content` names a snapshot, the directory has grown from it by the files `added`.

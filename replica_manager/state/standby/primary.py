@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Iterator
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect
@@ -25,7 +25,6 @@ ASK_S, ANSWER_S = 3.0, 30.0
 RETRY_S = 0.25
 GATHER_S = 0.1
 """If no reply waits, updates gather for this long, so that both cells have less work."""
-ResultT = TypeVar("ResultT")
 
 
 class Voters(NamedTuple):
@@ -46,12 +45,12 @@ class Connections:
         self.errors: dict[int, ControlError] = {}
         """The error of each server that gave no answer in the last `call_all`."""
 
-    def call(self, server: int, call: Call[ResultT]) -> ResultT:
+    def call[ResultT](self, server: int, call: Call[ResultT]) -> ResultT:
         """Call one server. Raises `ControlError`."""
         with self._lend(self._config, MemberId.server(server), self._timeout_s) as client:
             return client.call(call)
 
-    def call_all(self, voters: Voters, call: Call[ResultT], limit_s: float = ASK_S) -> dict[int, ResultT]:
+    def call_all[ResultT](self, voters: Voters, call: Call[ResultT], limit_s: float = ASK_S) -> dict[int, ResultT]:
         """Return the answers that come in time."""
         results, self.errors = ask_all(
             self._config, call, voters.servers, timeout_s=self._timeout_s, limit_s=limit_s, connector=self._lend

@@ -9,7 +9,6 @@ import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -39,7 +38,6 @@ ASK_S, SEND_S, POLL_S = 5.0, 120.0, 0.1
 SILENCE_S = 60.0
 """How long all servers may be silent between the end of their appliers and the start of their managers."""
 AGAIN = "see `spare status` of the standby, and then repeat the command"
-ResultT = TypeVar("ResultT")
 
 
 class WarmTarget:
@@ -161,7 +159,7 @@ class WarmTarget:
 
     # -- the servers -------------------------------------------------------------------------------------------
 
-    def _ask(
+    def _ask[ResultT](
         self, servers: Iterable[int], ask: Call[ResultT] | Callable[[int, ControlClient], ResultT], timeout_s: float
     ) -> dict[int, ResultT]:
         """Return the results of the servers that give one, and note the errors of the others."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -15,7 +15,6 @@ from replica_manager.client.voting_core import Action, Decided, Send, VotingCore
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
 
-ActionT = TypeVar("ActionT")
 FIRST = membership_of()
 CLOCK_US = 1_000_000
 DEADLINE_MS = VotingSettings().deadline_ms
@@ -39,7 +38,7 @@ class Driver:
         for server in connected:
             self.core.on_connected(server, 0)
 
-    def take(self, kind: type[ActionT]) -> list[ActionT]:
+    def take[ActionT](self, kind: type[ActionT]) -> list[ActionT]:
         self.output += self.core.take_output(self.now_ms)
         taken = [one for one in self.output if isinstance(one, kind)]
         self.output = [one for one in self.output if not isinstance(one, kind)]

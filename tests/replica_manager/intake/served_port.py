@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
@@ -15,7 +15,6 @@ from tests.waiting import eventually
 TIMEOUT_S = 60.0
 REQUEST_BYTES_MAX = 10_000
 CONNECTIONS_MAX = 4
-ResultT = TypeVar("ResultT")
 Answer = Callable[[Submission], tuple[Outcome, bytes]]
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 """Of an event loop: `asyncio.run`, or that of the product."""

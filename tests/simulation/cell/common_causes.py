@@ -5,7 +5,6 @@ Source: docs/internals/decisions.md, 0030.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from agreement.changes import ServerLeft
 from replica_manager.core.cell.copies import copies, has_enough_without
@@ -19,7 +18,6 @@ from tests.simulation.cell.options import ALL_END, DISKS_FILL, POISON, SHUTDOWN,
 from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.world import World
 
-Item = TypeVar("Item")
 SPREADS_US = (1_000, 30_000, 400_000, 3_000_000)
 """From the first thing that a cause does to the last one."""
 FULL_US = (100_000, 5_000_000)
@@ -202,6 +200,6 @@ class CommonCauses:
         if len(cell.live_servers) == cell.mode.server_count and has_enough_without(cell, server.number):
             server.propose_change(ServerLeft(server.number, fenced=False))
 
-    def _some(self, items: Sequence[Item]) -> list[Item]:
+    def _some[Item](self, items: Sequence[Item]) -> list[Item]:
         """Return one of `items`, if there is any."""
         return self._draw.sample(items, min(1, len(items)))

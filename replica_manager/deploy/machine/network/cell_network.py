@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import member_hosts
@@ -13,8 +13,6 @@ from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity, identify, variable_of
 lazy from replica_manager.config.address_plan import member_namespace
 lazy from replica_manager.deploy.machine.network import namespaces, topology
-
-ResultT = TypeVar("ResultT")
 
 CELL_MARK = "SPARE_CELL"
 """Environment variable that identifies the processes of a cell and their children. It holds the runtime directory."""
@@ -39,7 +37,7 @@ class CellNetwork(Protocol):
             ProcessError: a process belongs to another cell of the same name.
         """
 
-    def inside(self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
+    def inside[ResultT](self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
         """Run `action` in the member's network. Processes that it starts run there too."""
 
 
@@ -58,7 +56,7 @@ class LoopbackNetwork:
     def processes(self) -> Sequence[ProcessIdentity]:
         return ()
 
-    def inside(self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
+    def inside[ResultT](self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
         return action()
 
 
@@ -90,7 +88,7 @@ class NamespaceNetwork:
                     found.append(identity)
         return found
 
-    def inside(self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
+    def inside[ResultT](self, kind: MemberKind, member: int, action: Callable[[], ResultT]) -> ResultT:
         if kind == "proxy":
             return action()  # it may listen on this machine, and then enters the clients' network itself
         name = member_namespace(self._config.cell.name, member_id(kind, member))

@@ -15,7 +15,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from replica_manager.deploy.machine.network.errors import NetworkError
 from replica_manager.system.abilities import how_to_get
@@ -30,8 +29,6 @@ _MS_PRIVATE = 1 << 18
 _MS_SHARED = 1 << 20
 _MNT_DETACH = 0x2
 _LIBC = ctypes.CDLL(None, use_errno=True)
-
-ResultT = TypeVar("ResultT")
 
 
 def path_of(name: str) -> Path:
