@@ -123,7 +123,7 @@ class ByzantineServer:
     def linked_peers(self) -> list[tuple[MemberId, bool]]:
         """See `Run.linked_peers`."""
         linked = filter(self.links.is_up, self.core.membership.weights)
-        return [(MemberId.server(server), not self.links.is_of_version_1(server)) for server in linked]
+        return [(MemberId.server(server), True) for server in linked]
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         """See `Run.post_maintenance`."""
