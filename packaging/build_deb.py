@@ -1,7 +1,7 @@
 """Builds the Debian package from this checkout, and prints its path.
 
-The package bundles the Python libraries of `locks/run.txt`. It copies them from the running interpreter's environment,
-so it downloads nothing. Python itself, PyYAML and the bindings of libvirt come from Debian.
+The package bundles the running Python, the libraries of `locks/run.txt` and `locks/libvirt.txt`, and pip. It copies
+them from the running interpreter's environment, so it downloads nothing.
 """
 
 import email.utils
@@ -12,7 +12,6 @@ import platform
 import re
 import shutil
 import string
-import subprocess
 import sys
 import tempfile
 import time
@@ -22,21 +21,20 @@ from importlib import metadata
 from pathlib import Path
 
 import click
+import interpreter
+from build_commands import ROOT, run
 from packaging.requirements import Requirement
 
 from replica_manager.system.release import DISTRIBUTION, release
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 ENVIRONMENT = "usr/lib/spare/package"
-"""A virtual environment. `debian/add-release` explains why processes run from a copy of it."""
-LIBRARIES = f"lib/python{PYTHON}/site-packages"
+"""Python with all libraries. `debian/add-release` explains why processes run from a copy of it."""
+LIBRARIES = f"{interpreter.STANDARD_LIBRARY}/site-packages"
 DOCUMENTS = f"usr/share/doc/{DISTRIBUTION}"
 WHEEL_MANUAL = "replica_manager/manual/"
 ROLE = "replica_manager/deploy/hosts/ansible/roles/spare"
-FROM_DEBIAN = ("pyyaml",)
-"""Not bundled: its wheel has a copy of libyaml, which Debian's security updates would not reach."""
+UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".pxi", ".c", ".h", ".exe")
 PER_SLOT = ("spare-renew", "spare-backup")
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/spare",
@@ -71,36 +69,39 @@ class Tree:
         return sorted(path for path in self.root.rglob("*") if path.is_file() and not path.is_symlink())
 
     def python(self, *arguments: str) -> str:
-        """Run the package's own code with its own libraries, and return the output."""
-        return _run(sys.executable, "-BPS", *arguments, PYTHONPATH=str(self.libraries))
+        """Run the package's own Python, and return the output."""
+        return run(self.root / ENVIRONMENT / interpreter.PROGRAM, "-IB", *arguments)
 
 
 def build(version: str, output: Path) -> Path:
     """Build the package of a Python version number into the directory `output`, and return its path."""
     os.umask(0o022)
     debian_version = re.sub(r"(a|b|rc)", r"~\1", version).replace(".dev", "~~dev")  # keeps the order of versions
-    architecture = _run("dpkg", "--print-architecture").strip()
+    architecture = run("dpkg", "--print-architecture").strip()
     epoch = int(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
     output.mkdir(parents=True, exist_ok=True)
     target = output / f"{DISTRIBUTION}_{debian_version}_{architecture}.deb"
     with tempfile.TemporaryDirectory(prefix="spare-deb-") as directory:
         tree = Tree(Path(directory) / "root")
         bundled = _bundled()
+        for name, content in interpreter.files():
+            tree.write(f"{ENVIRONMENT}/{name}", content, 0o755 if name == interpreter.PROGRAM else 0o644)
         _add_wheel(tree, version, Path(directory))
         tree.write(f"{ENVIRONMENT}/version", f"{debian_version}\n")  # `spare deploy` compares the releases of cells
         _add_libraries(tree, bundled)
+        binaries = interpreter.relocate(tree.root / ENVIRONMENT)
         _add_integration(tree, epoch)
         _add_documents(tree, bundled, debian_version, epoch)
-        _add_control(tree, debian_version, architecture)
+        _add_control(tree, debian_version, architecture, _library_packages(tree, binaries))
         built = Path(directory) / target.name
-        _run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z4", "--build", str(tree.root), str(built))
+        run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z4", "--build", str(tree.root), str(built))
         shutil.move(built, target)
     return target
 
 
 def _add_wheel(tree: Tree, version: str, scratch: Path) -> None:
-    _run(sys.executable, "-P", str(HERE / "compile_server.py"))  # unlike the wheel's hook, it fails without a compiler
-    _run(sys.executable, "-P", "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch))
+    run(sys.executable, "-P", str(HERE / "compile_server.py"))  # unlike the wheel's hook, it fails without a compiler
+    run(sys.executable, "-P", "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch))
     with zipfile.ZipFile(next(scratch.glob("*.whl"))) as wheel:
         for member in wheel.infolist():
             content = wheel.read(member)
@@ -112,10 +113,6 @@ def _add_wheel(tree: Tree, version: str, scratch: Path) -> None:
             # Image recipes copy files with their modes.
             mode = 0o755 if member.external_attr >> 16 & 0o100 else 0o644
             tree.write(tree.libraries / member.filename.replace(release(), version), content, mode)
-    tree.write(f"{ENVIRONMENT}/pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
-    # postinst copies the environment to another depth, so a relative link would break.
-    (tree.root / ENVIRONMENT / "bin").mkdir()
-    (tree.root / ENVIRONMENT / "bin/python3").symlink_to(f"/usr/bin/python{PYTHON}")
     tree.write("usr/bin/spare", (HERE / "debian/spare").read_text(), 0o755)
     for script in ("add-release", "prune-releases"):
         tree.write(f"usr/lib/spare/{script}", (HERE / "debian" / script).read_text(), 0o755)
@@ -124,10 +121,11 @@ def _add_wheel(tree: Tree, version: str, scratch: Path) -> None:
 
 
 def _bundled() -> list[metadata.Distribution]:
-    """Return the installed distributions that the lock file names, after checking their versions."""
+    """Return the installed distributions to bundle, after checking their versions against the lock files."""
+    pip = [wanted for wanted in _locked("dev") if wanted.name == "pip"]  # downloads the libraries of an image
     found = []
-    for wanted in map(Requirement, re.findall(r"(?m)^\w[^\\\n]*", (HERE / "locks/run.txt").read_text())):
-        if wanted.name not in FROM_DEBIAN and (wanted.marker is None or wanted.marker.evaluate()):
+    for wanted in (*_locked("run"), *_locked("libvirt"), *pip):
+        if wanted.marker is None or wanted.marker.evaluate():
             installed = next(iter(metadata.distributions(name=wanted.name)), None)
             if installed is None or installed.version not in wanted.specifier:
                 raise click.ClickException(f"{wanted} is not installed; delete .venv and run make setup")
@@ -135,12 +133,25 @@ def _bundled() -> list[metadata.Distribution]:
     return found
 
 
+def _locked(name: str) -> list[Requirement]:
+    return list(map(Requirement, re.findall(r"(?m)^\w[^\\\n]*", (HERE / f"locks/{name}.txt").read_text())))
+
+
 def _add_libraries(tree: Tree, bundled: list[metadata.Distribution]) -> None:
     for distribution in bundled:
         for file in distribution.files or ():
-            if file.parts[0] != ".." and file.suffix not in (".pyc", ".pyi", ".pyx", ".pxd", ".pxi", ".c", ".h"):
+            if file.parts[0] != ".." and file.suffix not in UNUSED_SUFFIXES:
                 tree.write(tree.libraries / file, file.read_binary())
-    _run("strip", "--strip-unneeded", *map(str, tree.libraries.rglob("*.so")))
+
+
+def _library_packages(tree: Tree, binaries: list[Path]) -> str:
+    """Return the dependencies on Debian's shared libraries, with the oldest versions that have all needed symbols."""
+    scratch = tree.root.parent
+    (tree.root / "DEBIAN").mkdir()  # marks the root, whose own libraries need no package
+    (scratch / "debian").mkdir()
+    (scratch / "debian/control").touch()
+    options = ("-O", "--warnings=0", "--ignore-missing-info", f"-l{tree.root / ENVIRONMENT}/lib")
+    return run("dpkg-shlibdeps", *options, *binaries, directory=scratch).strip().removeprefix("shlibs:Depends=")
 
 
 def _units() -> Iterator[tuple[str, str]]:
@@ -169,6 +180,7 @@ def _add_integration(tree: Tree, epoch: int) -> None:
         tree.write(name, tree.python("-m", "replica_manager", "completion", shell))
     date = time.strftime("%Y-%m-%d", time.gmtime(epoch))
     tree.write("usr/share/man/man1/spare.1.gz", tree.python(str(HERE / "manual_page.py"), date))
+    tree.write(f"usr/share/lintian/overrides/{DISTRIBUTION}", (HERE / "debian/lintian-overrides").read_text())
     tree.link("usr/share/ansible/roles/spare", f"{ENVIRONMENT}/{LIBRARIES}/{ROLE}")
     for path in (HERE / "monitoring").rglob("*"):
         if path.is_file() and "test" not in path.name:
@@ -183,7 +195,8 @@ def _add_documents(tree: Tree, bundled: list[metadata.Distribution], version: st
     suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "unstable")
     entry = f"{DISTRIBUTION} ({version}) {suite}; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
     tree.write(f"{DOCUMENTS}/changelog.gz", f"{entry} -- {maintainer}  {email.utils.formatdate(epoch)}\n")
-    notices = [(HERE / "debian/copyright").read_text(), *map(_notice, bundled)]
+    python = f"{'=' * 79}\nPython {platform.python_version()}\n\n{interpreter.licence()}"
+    notices = [(HERE / "debian/copyright").read_text(), python, *map(_notice, bundled)]
     tree.write(f"{DOCUMENTS}/copyright", "\n".join(notices))
 
 
@@ -204,7 +217,7 @@ def _licence(file: metadata.PackagePath) -> str:
     return text
 
 
-def _add_control(tree: Tree, version: str, architecture: str) -> None:
+def _add_control(tree: Tree, version: str, architecture: str, libraries: str) -> None:
     files = tree.files()
     digests = (hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest() for path in files)
     sums = [f"{digest}  {path.relative_to(tree.root)}\n" for digest, path in zip(digests, files, strict=True)]
@@ -215,23 +228,12 @@ def _add_control(tree: Tree, version: str, architecture: str) -> None:
         "version": version,
         "architecture": architecture,
         "size_kib": sum(path.stat().st_size // 1024 + 1 for path in files),
-        "python": PYTHON,
-        "next_python": f"{sys.version_info.major}.{sys.version_info.minor + 1}",
+        "libraries": libraries,
     }
     tree.write("DEBIAN/md5sums", "".join(sums))
     for name in ("control", "postinst", "prerm", "postrm"):
         text = string.Template((HERE / "debian" / name).read_text()).safe_substitute(values)
         tree.write(f"DEBIAN/{name}", text, 0o644 if name == "control" else 0o755)
-
-
-def _run(*command: str, **variables: str) -> str:
-    if shutil.which(command[0]) is None:
-        raise click.ClickException(f"{command[0]} is not installed; run make setup")
-    environment = {**os.environ, **variables}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise click.ClickException(f"{' '.join(command[:4])} failed:\n{done.stderr}")
-    return done.stdout
 
 
 @click.command(help=__doc__)

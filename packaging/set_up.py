@@ -45,7 +45,7 @@ TESTS = (
     "etcd-server",  # what `spare bench agreement` compares with
     "chromium",
     *("ansible-core", "openssh-client", "haproxy", "keepalived", "lego", "pebble"),  # deployment
-    *("lintian", "dpkg-dev", "systemd", "python3-venv"),  # checks of the Debian package and the wheel
+    *("dpkg-dev", "patchelf", "lintian", "systemd"),  # build and check the Debian package
     "prometheus",  # promtool
     *("nodejs", "ruby", "litmus", "rclone"),  # runtimes that the shim supports, and clients of the example services
     *("libmojolicious-perl", "starman", "puma", "unicorn"),  # servers that the hooks support
@@ -209,7 +209,7 @@ def _build_images(images: Sequence[str]) -> None:
 
 def _build_test_hosts() -> None:
     """Build the file systems of the guests in tests/hosts. Their package includes the compiled modules."""
-    needed = (*PRIVILEGED_TESTS, *COMPILER, "dpkg-dev")
+    needed = (*PRIVILEGED_TESTS, *COMPILER, "dpkg-dev", "patchelf")
     if image_obstacle() or not system_packages.has_apt() or system_packages.missing(needed):
         return  # `set_up_tests` has said so
     _say("updating the file systems of the test hosts; the first build takes about two minutes")

@@ -17,22 +17,20 @@ from importlib import metadata
 from pathlib import Path
 
 from images.wheels import GUEST_PYTHON
-from tests.hosts import debian13
 from tests.hosts.guest_root import RELEASE, cache_directory, cached, guest_root
 from tests.hosts.package import build_package
 
 CHECKOUT = Path(__file__).parents[2]
 CURRENT, NEXT = "1.0", "1.1"
 """The two versions under which this checkout is packaged."""
-RELEASED = {"0.2.0": "80131387", "0.3.0": "2e26e652"}
+RELEASED = {"0.4.0": "7314de44", "0.5.0": "38d9f8c7"}
 """The commits of other versions."""
-_FORMER_LIBRARIES = ("msgspec<0.23",)
-"""What those versions require, and this checkout's environment does not have."""
 _SOURCES = ("agreement", "exec_wrapper", "images", "packaging", "replica_manager", "pyproject.toml")
 """What can change the behaviour of a guest."""
 _DEPENDENCIES = f"""
 apt-get update
-apt-get install --yes --no-install-recommends python3-libvirt haproxy keepalived curl ansible-core
+apt-get install --yes --no-install-recommends libvirt0 ca-certificates haproxy keepalived curl ansible-core
+apt-get install --yes --no-install-recommends python3-libvirt  # for former releases
 systemctl disable haproxy
 cat > /etc/pythonX.Y/sitecustomize.py << 'END'
 {Path(__file__).with_name("guest_sitecustomize.py").read_text()}
@@ -40,12 +38,13 @@ END
 """
 
 
-def package_of(version: str, release: str = RELEASE) -> Path:
-    """Return the package file of `CURRENT`, `NEXT` or one of `RELEASED`."""
-    build = debian13.build_package if release == debian13.RELEASE else build_package
-    make = _build_release if version in RELEASED else build
-    name = f"{_generation()}/package-{version}-{release}"
-    (file,) = cached(name, lambda directory: make(directory, version)).glob("*.deb")
+def package_of(version: str) -> Path:
+    """Return the package file of `CURRENT`, `NEXT` or one of `RELEASED`. The latter need Debian 12."""
+    if version in RELEASED:
+        built = cached(f"package-{RELEASED[version]}", lambda directory: _build_release(directory, version))
+    else:
+        built = cached(f"{_generation()}/package-{version}", lambda directory: build_package(directory, version))
+    (file,) = built.glob("*.deb")
     return file
 
 
@@ -58,7 +57,7 @@ def with_dependencies(release: str = RELEASE) -> list[Path]:
 
 def installed(version: str, release: str = RELEASE) -> list[Path]:
     """Return the layers of a host on which this version is installed."""
-    below, packages = with_dependencies(release), package_of(version, release).parent
+    below, packages = with_dependencies(release), package_of(version).parent
     name = f"{_generation()}/installed-{version}-{below[0].name}"
     lower = [*below, guest_root(release)]
     return [cached(name, lambda layer: _record(layer, lower, "dpkg --install /mnt/*.deb", packages)), *below]
@@ -103,20 +102,25 @@ def _record(layer: Path, below: list[Path], script: str, shared: Path | None = N
 
 
 def _build_release(directory: Path, version: str) -> None:
-    with tempfile.TemporaryDirectory() as tree, tempfile.TemporaryDirectory() as libraries:
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*install, "--target", libraries, *_FORMER_LIBRARIES], check=True)
-        subprocess.run(["git", "clone", "--quiet", "--no-checkout", "--shared", CHECKOUT, tree], check=True)
-        subprocess.run(["git", "checkout", "--quiet", RELEASED[version]], cwd=tree, check=True)
-        command = [sys.executable, "packaging/build_deb.py", "--version", version, "--output", directory]
-        subprocess.run(command, cwd=tree, env={**os.environ, "PYTHONPATH": f"{tree}:{libraries}"}, check=True)
+    """Build a former release as its users did: with Debian's Python and its own locks. It is not compiled."""
+    with tempfile.TemporaryDirectory() as tree:
+        environment = {**os.environ, "PYTHONPATH": tree, "SPARE_PURE_PYTHON": "1"}
+        run = functools.partial(subprocess.run, cwd=tree, env=environment, check=True)
+        run(["git", "clone", "--quiet", "--no-checkout", "--shared", CHECKOUT, tree])
+        run(["git", "checkout", "--quiet", RELEASED[version]])
+        run(["/usr/bin/python3", "-m", "venv", "--without-pip", ".venv"])
+        python = f"{tree}/.venv/bin/python"
+        install = [sys.executable, "-Im", "pip", f"--python={python}", "install", "--quiet", "--no-compile"]
+        run([*install, "--requirement=packaging/locks/run.txt", "--requirement=packaging/locks/build.txt"])
+        run([*install, "--no-deps", "--no-build-isolation", "--editable", "."])
+        run([python, "packaging/build_deb.py", "--version", version, "--output", directory])
 
 
 @functools.cache
 def _generation() -> str:
     """Return the name of the cache's directory for the present source. Delete the others, unless they may be in use."""
     libraries = sorted({(library.name, library.version) for library in metadata.distributions()})
-    digest = hashlib.sha256(repr((libraries, os.environ.get("SPARE_PURE_PYTHON"))).encode())
+    digest = hashlib.sha256(repr((sys.version, libraries, os.environ.get("SPARE_PURE_PYTHON"))).encode())
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *_SOURCES]
     for name in sorted(subprocess.check_output(listing, cwd=CHECKOUT, text=True).split("\0")):
         if (file := CHECKOUT / name).is_file():

@@ -65,7 +65,7 @@ class Site:
     def use_version(self, version: str) -> None:
         """Choose the package that commands find without `--package`."""
         self.version = version
-        shutil.copy(package_of(version, self.bed.release), self.directory / "spare-replication_test.deb")
+        shutil.copy(package_of(version), self.directory / "spare-replication_test.deb")
 
     def build_image(self) -> None:
         """`spare deploy` would do it, but the test bed has no route to Debian's packages."""

@@ -19,7 +19,16 @@ from tests.waiting import until
 PATIENCE_S = 1800
 PACKAGES = (
     *INSTALLED,
-    *("linux-image-cloud-amd64", "udev", "apparmor", "auditd", "systemd-container", "python3-libvirt", "e2fsprogs"),
+    *(
+        "linux-image-cloud-amd64",
+        "udev",
+        "apparmor",
+        "auditd",
+        "systemd-container",
+        "libvirt0",
+        "ca-certificates",
+        "e2fsprogs",
+    ),
     *dict.fromkeys(name for names in DRIVER_PACKAGES.values() for name in names),
 )
 """`systemd-container` has systemd-machined, which libvirt recommends and uses if it is there."""

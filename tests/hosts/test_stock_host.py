@@ -20,7 +20,6 @@ import pytest
 from images.build import build
 from images.catalog import Catalog
 from replica_manager.system.directories import data_directory
-from tests.hosts import debian13
 from tests.hosts.stock_host import PATIENCE_S, StockHost
 from tests.hosts.testbed import Bed, paced
 from tests.waiting import until
@@ -151,10 +150,8 @@ class Cell:
 
 
 @pytest.fixture(params=["bookworm", "trixie"])
-def host(request: pytest.FixtureRequest, bed: Bed, tmp_path: Path) -> StockHost:
-    """A running host with the package that was built for its release."""
-    is_own = request.param == "bookworm"
-    package = request.getfixturevalue("package") if is_own else debian13.build_package(tmp_path, "1.0")
+def host(request: pytest.FixtureRequest, bed: Bed, package: Path) -> StockHost:
+    """A running host with the package."""
     return start_host(bed, request.param, package)
 
 

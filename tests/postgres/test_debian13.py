@@ -14,4 +14,4 @@ def test_sessions_transactions_and_schema_changes_work_with_postgresql_17():
     names += ("notifications", "activity", "unvoted", "concurrency", "open_transactions", "catalog_mirror")
     names += ("replays", "cursors", "locks", "deadlines", "statement_texts", "kept_plans")
     files = [f"tests/postgres/test_{name}.py" for name in names]
-    assert debian13.run("env", f"{EVERYTHING}=1", "python3", "-m", "pytest", "-q", *files) == 0
+    assert debian13.run("env", f"{EVERYTHING}=1", "python", "-m", "pytest", "-q", *files) == 0
