@@ -111,7 +111,7 @@ METRICS = """\
 Each member serves its metrics at `/metrics` on its `admin_address`. Prometheus can scrape them there, and \
 [alert on them](../operate/monitor.md#set-up-alarms). A witness has only the first eight metrics in the list below.
 
-Metrics whose names end in `_total` are counters, except for the deprecated `spare_log_write_ms_p50_total`.
+Metrics whose names end in `_total` are counters.
 
 A server also exports its internal counters, which are not listed here. `spare status -o json` shows them under \
 `counters`. The counter `NAME` becomes the metric `spare_NAME_total`.
@@ -161,7 +161,7 @@ def _when(key: str) -> str:
 
 def _key(field: FieldInfo) -> str:
     """Return a key with its default, and with its values unless the default or the introduction implies them."""
-    name = schema.key_spellings(field.name)[0]
+    name = field.name
     default = field.default_factory() if callable(field.default_factory) else field.default
     usual = next(usual for pattern, (_, usual) in USUAL_RANGES.items() if re.search(pattern, name))
     notes = ["required"] if field.required else []

@@ -188,8 +188,6 @@ def _add_integration(tree: Tree, epoch: int) -> None:
 
 
 def _add_documents(tree: Tree, bundled: list[metadata.Distribution], version: str, epoch: int) -> None:
-    # Operators have copies of the alert rules of earlier releases, which link to this path.
-    tree.link(f"{DOCUMENTS}/runbook.md", f"{DOCUMENTS}/operate/runbook.md")
     tree.write(f"{DOCUMENTS}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
     maintainer = email.message_from_string((HERE / "debian/control").read_text())["Maintainer"]
     suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "unstable")

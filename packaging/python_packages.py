@@ -59,8 +59,6 @@ def install_checkout() -> None:
     stamp = Stamp("checkout", Path.cwd(), *map(Path.read_bytes, files))
     if not stamp.is_current():
         _forget_partial_packages()
-        if any(_LIBRARIES.glob("spare-*.dist-info")):  # release 0.1.0, which owns the same command
-            _pip("uninstall", "--yes", "spare")
         _pip("install", *_INTO_VENV, *_ONLY_LOCKED, "--editable", ".")
         stamp.write()
 

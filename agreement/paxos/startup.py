@@ -32,10 +32,6 @@ class Start(Enum):
     WITHOUT_STATE = "amnesiac"
     """The storage is lost or cannot be trusted. The member must use an incarnation that it has never used before."""
 
-    # Aliases for release 0.1.0.
-    BORN = BOOTSTRAP
-    AMNESIAC = WITHOUT_STATE
-
 
 def check_memory(
     identity: Identity, cell: Configuration, storage_content: Iterable[tuple[bytes, bytes]], start: Start

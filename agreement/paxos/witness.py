@@ -338,7 +338,3 @@ class Witness:
         self._outbox.write(put_promise(number, state.acceptor.promised))
         self._outbox.write(put_floor(number, slot))
         self._outbox.write(discard_slots(number, slot + 1))
-
-    # Aliases for release 0.1.0.
-    born = bootstrap
-    amnesiac = without_state

@@ -18,9 +18,9 @@ from agreement.pbft.slots import Slots
 class Checkpoints:
     """Signs and collects checkpoint votes."""
 
-    def __init__(self, context: Context, slots: Slots, on_stable: Callable[[], None] | None = None) -> None:
-        """`on_stable` is called after the window has moved. It is optional because release 0.2.0 did not take it."""
-        self._context, self._slots, self.on_stable = context, slots, on_stable
+    def __init__(self, context: Context, slots: Slots, on_stable: Callable[[], None]) -> None:
+        """`on_stable` is called after the window has moved."""
+        self._context, self._slots, self._on_stable = context, slots, on_stable
         self._own: deque[Checkpoint] = deque(maxlen=3)
         """This server's latest votes, which may lie beyond its own window. Older ones are stable somewhere."""
 
@@ -80,8 +80,7 @@ class Checkpoints:
         for table in (records.ACCEPTANCE, records.PREPARED):
             context.outbox.write(records.delete(table, last=certificate.slot))
         self._slots.drop_through(certificate.slot)
-        if self.on_stable is not None:
-            self.on_stable()
+        self._on_stable()
 
     def repeat_for(self, server: int, stable_slot: int) -> None:
         """Send a peer the certificate and the votes that it may lack."""

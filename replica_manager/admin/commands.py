@@ -56,11 +56,10 @@ def order[ResultT](
     *,
     hung: Mapping[int, ControlError] | None = None,
     timeout_s: float = TIMEOUT_S,
-    **parameters: Any,
 ) -> ResultT:
     """Send a command to the first server that is ready for it, and return the result.
 
-    For `hung`, see `connect_to_servers`. Programs of earlier releases pass a method's name and its `parameters`.
+    For `hung`, see `connect_to_servers`.
 
     Raises:
         RequestRefused: the command had no effect; the error has the reason.
@@ -70,7 +69,7 @@ def order[ResultT](
     refusal: RequestRefused | None = None
     for _, client in connect_to_servers(config, timeout_s, hung):
         try:
-            return client.call(method, **parameters)
+            return client.call(method)
         except RequestRefused as error:
             if error.code != "not_ready":
                 raise

@@ -87,7 +87,6 @@ def mask(
     known: Iterable[bytes] = (),
     *,
     is_form: bool = False,
-    pause: object = None,
 ) -> bytes:
     """Return `data` with a marker in place of each credential.
 
@@ -96,7 +95,6 @@ def mask(
         key: at most 32 secret bytes. Without a key, all markers are equal.
         known: credentials to mask wherever they occur; see `credentials_in`.
         is_form: whether `data` is a URL-encoded form, in which only `&` ends a value.
-        pause: ignored. Callers of release 0.2.0 pass it.
     """
     spans = list(_credentials(data, is_form))
     for value in known:

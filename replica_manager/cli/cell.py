@@ -167,9 +167,6 @@ def supervise(runtime_dir: Path) -> int:
     return event_loop.run(run_supervisor(config))
 
 
-keep = click.Command("keep", callback=supervise.callback, params=supervise.params, help=supervise.help, hidden=True)
-"""The name of `supervise` in release 0.1.0."""
-cell.add_command(keep)
 cell.add_command(apply)
 cell.add_command(reconfigure)
 

@@ -4,7 +4,6 @@ Every member process loads this module, so it imports as little as possible. `te
 """
 
 import gc
-import os
 import re
 from functools import partial
 from pathlib import Path
@@ -16,13 +15,6 @@ from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system import compiled, event_loop
 from replica_manager.system.signals import defer_reload
-
-
-class _BootstrapOption(click.Option):
-    """Also reads the environment variable of the former spelling, such as `SPARE_SERVER_RUN_BORN`."""
-
-    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
-        return super().resolve_envvar_value(ctx) or os.environ.get(f"{ctx.auto_envvar_prefix}_BORN") or None
 
 
 class _MemberGroup(click.Group):
@@ -49,8 +41,6 @@ class _MemberGroup(click.Group):
 
 bootstrap_option = click.option(
     "--bootstrap",
-    "--born",
-    cls=_BootstrapOption,
     is_flag=True,
     help="Bootstrap a new cell. Otherwise a member with an empty log joins as a new member.",
 )

@@ -31,7 +31,7 @@ EXECUTION: KeyPath = ("byzantine", "execution")
 _NOT_STRICT = 'needs a strict service on the record store, but this one has determinism = "best-effort"'
 TENTATIVE: KeyPath = ("byzantine", "tentative")
 UNUSED_KEYS: Mapping[str, str] = {
-    "cell": "speak_at_most max_protocol_version extra_active repair passive_mode",
+    "cell": "max_protocol_version extra_active repair passive_mode",
     "service": "record",
     "drills": "enabled probe_path",
     "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms backlog_bytes_max",

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
-from replica_manager.config.schema import RENAMED_KEYS, Config
+from replica_manager.config.schema import Config
 
 RELOADED = frozenset(
     (
@@ -62,9 +62,10 @@ def _values(config: Config, member: MemberId) -> Mapping[str, Any]:
     values: dict[str, Any] = {}
     for section, content in shared.items():
         if isinstance(content, dict):
-            values |= {f"{section}.{RENAMED_KEYS.get(key, key)}": content[key] for key in content}
+            values |= {f"{section}.{key}": content[key] for key in content}
         elif isinstance(content, bool):
             values[section] = content
+    values["cell.max_protocol_version"] = values.pop("cell.speak_at_most")  # See `CellSection`.
     for own in config.server if member.is_server else config.witness:
         if own.id == member.number:
             values |= msgspec.structs.asdict(own)

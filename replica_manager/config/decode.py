@@ -18,13 +18,15 @@ from msgspec.structs import FieldInfo
 from images.typed_text import hidden_character
 from replica_manager.config.findings import Report, closest, did_you_mean, escaped, has_url_password
 from replica_manager.config.positions import KeyPath
-from replica_manager.config.schema import Config, key_spellings
+from replica_manager.config.schema import Config
 lazy from replica_manager.config.hints import value_hint
 
 _STAND_INS: Mapping[type, Any] = {str: "unnamed", int: -1}
 _VALUE_CHARACTERS_MAX = 60
 _VARIABLE_TABLES = ("environment", "secret_environment", "build_args")
 """A message does not quote their values, which may be passwords."""
+_REMOVED_KEYS: Mapping[KeyPath, str] = {("cell", "speak_at_most"): "rename it to `max_protocol_version`"}
+"""The upgrade step for each key that a file of release 0.5.0 may have, and that this release lacks."""
 ELEMENTS_MAX = 1000
 """Some rules compare all pairs of a list's elements."""
 READABLE_BOUND = 1 << 53
@@ -100,7 +102,7 @@ def _decode_section[Section: msgspec.Struct](
         report.taint(path)
         values = {}
     fields = section_fields(section)
-    _report_unknown(values, [key for field in fields for key in key_spellings(field.name)], path, report)
+    _report_unknown(values, [field.name for field in fields], path, report)
     decoded = {field.name: _decode_field(field, values, path, report) for field in fields}
     return section(**{name: value for name, value in decoded.items() if value is not msgspec.UNSET})
 
@@ -108,14 +110,10 @@ def _decode_section[Section: msgspec.Struct](
 def _decode_field(field: FieldInfo, values: Mapping[str, Any], parent: KeyPath, report: Report) -> Any:
     """Return the value of one field, or `UNSET` to use its default."""
     section, is_list = section_type(field)
-    keys = [key for key in key_spellings(field.name) if key in values]
-    if not keys:
-        return _missing(field, section, (*parent, field.name), report)
-    if len(keys) > 1:
-        message = f"`{keys[0]}` and `{keys[1]}` are two names for the same setting"
-        report.error((*parent, keys[1]), message, f"remove `{keys[1]}`")
-        return _stand_in(field)
-    path, value = (*parent, keys[0]), values[keys[0]]
+    path = (*parent, field.name)
+    if field.name not in values:
+        return _missing(field, section, path, report)
+    value = values[field.name]
     if isinstance(value, list) and len(value) > ELEMENTS_MAX:
         report.error(path, f"has {len(value)} elements, but at most {ELEMENTS_MAX} are allowed")
         report.taint(path)
@@ -194,6 +192,7 @@ def _report_unknown(values: Mapping[str, Any], known: Sequence[str], path: KeyPa
         homes = [home for home in _homes_of(name, report.document or Config) if home != _section_name(path)]
         meant = "" if homes else closest(name, known)
         hint = "it belongs " + " or ".join(homes) if homes else did_you_mean(name, [meant] if meant in absent else [])
+        hint = _REMOVED_KEYS.get((*path, name), hint)
         if hidden := hidden_character(name):
             hint = f"the name contains the character {hidden}"
         report.error((*path, name), f"unknown {'section' if is_section else 'key'} `{name}`", hint)
@@ -213,7 +212,7 @@ def _homes_of(name: str, document: type[msgspec.Struct]) -> list[str]:
         if section is None:
             if field.name == name:
                 homes.append(_section_name(()))
-        elif any(name in key_spellings(field_name) for field_name in section.__struct_fields__):
+        elif name in section.__struct_fields__:
             homes.append(_section_name((field.name, 0) if is_list else (field.name,)))
     return homes
 

@@ -224,7 +224,7 @@ def derive_defaults(config: Config, report: Report) -> Config:
 
 
 def _derive_weight(config: Config, report: Report) -> Config:
-    """A file that sets only `cpu_weight_background` means it for recoveries too, as in release 0.1.0."""
+    """A file that sets only `cpu_weight_background` means it for recoveries too."""
     given = [report.is_given(("hypervisor", key)) for key in ("cpu_weight_background", "cpu_weight_recovery")]
     if given != [True, False]:
         return config

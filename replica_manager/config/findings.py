@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from replica_manager.config.positions import KeyPath, line_of
-from replica_manager.config.schema import key_spellings
 
 Severity = Literal["error", "warning"]
 ERRORS_MAX = 100
@@ -91,11 +90,6 @@ class Report:
     def is_given(self, path: KeyPath) -> bool:
         """Return whether the file sets `path` explicitly."""
         return path in self.positions
-
-    def spelling(self, section: str, field_name: str) -> str:
-        """Return the key with which the file sets a field, or the preferred key if it does not set the field."""
-        keys = key_spellings(field_name)
-        return next((key for key in keys if self.is_given((section, key))), keys[0])
 
     def in_file_order(self) -> list[Finding]:
         """Return the findings by line, errors before warnings on the same line."""

@@ -15,7 +15,6 @@ import msgspec
 
 from images.typed_text import character_hint, hidden_character
 from replica_manager.config.findings import did_you_mean, has_url_password
-from replica_manager.config.schema import key_spellings
 
 _CHARACTERS_MAX = 1000
 """A longer value or line gets no hint that quotes it."""
@@ -103,7 +102,7 @@ def _types_of(key: str, section: type | None) -> Iterator[Any]:
     """Yield the type of every field named `key` in `section` and the sections within it."""
     if isinstance(section, type) and issubclass(section, msgspec.Struct):
         for field in msgspec.structs.fields(section):
-            if key in key_spellings(field.name):
+            if key == field.name:
                 yield field.type
             for inner in (field.type, *typing.get_args(field.type)):
                 yield from _types_of(key, inner)

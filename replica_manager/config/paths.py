@@ -179,11 +179,6 @@ class CellPaths:
             return f"{runtime}/hv/sock/libvirt-sock-ro"
         return f"{runtime}/s{server}.g99999.sock"
 
-    # Aliases for release 0.1.0.
-    keeper_log = supervisor_log
-    keeper_event_file = supervisor_event_file
-    keeper_record = supervisor_record
-
 
 def key_directory(config: Config) -> Path:
     """Return the directory in which commands keep keys: `keys/` next to the cell file, or else the members' own.

@@ -64,18 +64,6 @@ ProbePath = Annotated[
 ]
 
 
-RENAMED_KEYS = {"speak_at_most": "max_protocol_version"}
-"""The preferred key in the file, by field name. A file may use either spelling, but not both.
-
-The field keeps its old name because release 0.1.0 reads it from `cell.json` and has it in its Python API.
-"""
-
-
-def key_spellings(field_name: str) -> tuple[str, ...]:
-    """Return the keys that set a field in a file, the preferred one first."""
-    return (RENAMED_KEYS[field_name], field_name) if field_name in RENAMED_KEYS else (field_name,)
-
-
 class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[cell]`: settings of the cell as a whole."""
 
@@ -117,10 +105,10 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     max_clock_skew_ms: Milliseconds = 1000
     """How far the servers' clocks may differ. If a server gives a request a time that is further ahead of the leader's
     clock, the time is lowered. Clocks that differ by more also raise the alarm `clock_wrong`."""
-    speak_at_most: ProtocolVersion = NEWEST_VERSION
+    # The members of 0.5.0 store their applied settings with the other name, and read those of this release.
+    max_protocol_version: ProtocolVersion = msgspec.field(default=NEWEST_VERSION, name="speak_at_most")
     """Highest protocol version to use. The cell switches to a version once all members support it, and older releases
-    then cannot run it. To keep a downgrade possible, set the older release's version. Release 0.1.0 knows this key only
-    as `speak_at_most`, which still works."""
+    then cannot run it. To keep a downgrade possible, set the older release's version."""
     passive_mode: Literal["suspended", "running"] = "suspended"
     """`suspended`: passive replicas get no CPU between refreshes. `running`: they keep running, which uses CPU but
     handles faults faster."""

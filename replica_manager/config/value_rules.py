@@ -107,9 +107,9 @@ def _check_determinism(config: Config, report: Report) -> None:
             )
     elif mode_of(config.cell.mode, config.cell.f).is_baseline:
         report.error(path, '"best-effort" needs mode = "spare"', 'set determinism = "strict"', uses=(MODE,))
-    elif config.cell.speak_at_most < FIRST_VERSION_OF_SETTLEMENT:
+    elif config.cell.max_protocol_version < FIRST_VERSION_OF_SETTLEMENT:
         message = f'determinism = "best-effort" needs protocol version {FIRST_VERSION_OF_SETTLEMENT}'
-        report.error(("cell", report.spelling("cell", "speak_at_most")), message, "remove this key", uses=(path,))
+        report.error(("cell", "max_protocol_version"), message, "remove this key", uses=(path,))
 
 
 def _check_second_images(config: Config, report: Report) -> None:
@@ -121,7 +121,7 @@ def _check_second_images(config: Config, report: Report) -> None:
         if config.cell.mode != "spare":
             message = f'with mode = "{config.cell.mode}", a server has only one domain'
             report.error(path, message, "remove the key, and give each server its own `image`", uses=(MODE,))
-        elif config.cell.speak_at_most < DIVERSITY_SINCE:
+        elif config.cell.max_protocol_version < DIVERSITY_SINCE:
             message = f"two images on one server need protocol version {DIVERSITY_SINCE}"
             report.error(path, message, "remove `max_protocol_version` from [cell]")
         elif not server.image and not report.is_partial:
@@ -358,9 +358,9 @@ def check_request_size(config: Config, report: Report) -> None:
         report.error(
             path, message, "raise that limit, or remove it to use the default", uses=(("limits", "spool_bytes_max"),)
         )
-    elif size > unfragmented and config.cell.speak_at_most < FRAGMENTS_SINCE and report.is_given(path):
-        key = report.spelling("cell", "speak_at_most")
-        message = f"requests above {unfragmented} bytes are refused while {key} = {config.cell.speak_at_most}"
+    elif size > unfragmented and config.cell.max_protocol_version < FRAGMENTS_SINCE and report.is_given(path):
+        version = config.cell.max_protocol_version
+        message = f"requests above {unfragmented} bytes are refused while max_protocol_version = {version}"
         report.warning(path, message, f"they need protocol version {FRAGMENTS_SINCE}")
 
 

@@ -39,7 +39,6 @@ from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.image_wait import ImageWait
 from replica_manager.core.voting.voter import Contradiction, Verdict
 from replica_manager.protocol.identifiers import ClientId, DomainId
-from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position
 from replica_manager.protocol.reasons import BOOT_FAILED
@@ -720,10 +719,3 @@ class ManagerCore:
     def deletion_objection(self, domain: DomainId | None, *, is_forced: bool) -> str:
         """See `DeletionRule.objection`."""
         return self.parts.deletion.objection(domain, is_forced=is_forced)
-
-    # -- releases 0.1.0 and 0.2.0 ------------------------------------------------------------------------------
-
-    def use_buffers(self, new_buffer: NewBuffer) -> None:
-        """Replace `CoreHooks.new_buffer`."""
-        self.parts.transfer.new_buffer = new_buffer
-        self.cell.partials.use_buffers(new_buffer)

@@ -89,11 +89,6 @@ class MachineRecord:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
-    def life(self) -> MachineRun | None:
-        """The name of `run` in release 0.1.0."""
-        return self.run
-
-    @property
     def resting_state(self) -> DomainState:
         """The state of the domain while it has no current run."""
         return DomainState.STOPPED if self.was_started else DomainState.DEFINED
@@ -336,16 +331,14 @@ class LibvirtHypervisor:
     async def _watch_process(self, record: MachineRecord, run: MachineRun) -> None:
         """Watch the domain's process if it is on this host. libvirt reports its exit 0.2 s later, or not at all."""
         pid = await self._session.in_thread(find_process, run.uuid)
-        # A `DomainForm` written for release 0.1.0 has neither `init_process` nor `warnings`.
         if pid is None:
-            init = await self._session.in_thread(getattr(self._form, "init_process", lambda _: None), record.name)
+            init = await self._session.in_thread(self._form.init_process, record.name)
             if init is not None:
                 run.init_pid = init
                 self._watch.watch(init, lambda end: self._end_run(record, run, end.reason))
         elif self._watch.watch(pid, lambda end: self._on_process_end(record, run, end)):
             run.pid = pid
-            if hasattr(self._form, "warnings"):
-                run.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
+            run.warnings.update(await self._session.in_thread(self._form.warnings, self._connection, pid))
 
     async def _change(
         self, record: MachineRecord, call: Callable[[LibvirtConnection, str], bool], wanted: DomainState

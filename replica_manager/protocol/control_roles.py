@@ -1,6 +1,5 @@
 """The roles of callers, and the form of the rule that `control_methods` gives each method."""
 
-import importlib
 from typing import Final, Literal, NamedTuple
 
 VIEWER: Final = "viewer"
@@ -36,10 +35,3 @@ class Rule(NamedTuple):
     """Whether another server may call it too, in a mode that trusts servers. Their hosts write the backups."""
     is_for_follower: bool = False
     """Whether the role `follower` may call it too."""
-
-
-def __getattr__(name: str) -> object:
-    """Provide the names that releases up to 0.4.0 had here."""
-    if name not in ("RULES", "is_allowed", "rule_of"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module("replica_manager.protocol.control_methods"), name)

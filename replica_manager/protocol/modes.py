@@ -81,9 +81,6 @@ class Mode:
         """
         return configured if self.fixed_threshold is None else self.server_count - self.fixed_threshold
 
-    # Alias for release 0.1.0.
-    has_sleepers = has_passive_replicas
-
 
 def mode_of(name: ModeName, f: int, determinism: Determinism = "strict") -> Mode:
     """Return the mode `name` for `f` faults."""

@@ -86,7 +86,7 @@ def open_parts(config: Config, options: Options, monitor: ProxyMonitor | None, t
             is_selective = config.byzantine.execution == "selective"
             # The name has no cell in it, because a mount outlasts the switch to a standby.
             memory = options.state_dir / "nfs-clients"
-            ends_listings = config.cell.speak_at_most >= LISTING_ENDS_SINCE
+            ends_listings = config.cell.max_protocol_version >= LISTING_ENDS_SINCE
             key, any_port = options.nfs.key, options.nfs.believes_any_port
             others.append(NfsSettings(nfs, key, allowed, is_selective, memory, ends_listings, any_port, portmapper))
         yield Parts(http, framed, others)

@@ -348,7 +348,7 @@ class ServerAssembly:
         own = MemberId.server(self._id)
         node = make_node(self._config, own, self._log, self._options, self._clock.wall_us, self._spool.new_buffer)
         self.server.core.expect_replay(node.delivered_sequence)
-        newest = self._config.cell.speak_at_most
+        newest = self._config.cell.max_protocol_version
         tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self.events.report))
         # The greeting is computed per link: it never offers a version below the one that the cell has agreed on.
@@ -429,7 +429,7 @@ class ServerAssembly:
             await asyncio.to_thread(self._log.marks.end)
 
     def _hello(self, release: str) -> Hello:
-        return Hello(self.server.core.cell.version, self._config.cell.speak_at_most, release)
+        return Hello(self.server.core.cell.version, self._config.cell.max_protocol_version, release)
 
     def _on_storage_failure(self, error: Exception) -> None:
         self.events.record("storage_failed", reason=str(error))

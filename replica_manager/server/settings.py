@@ -55,7 +55,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         spool_bytes_max=limits.spool_bytes_max,
         resolves_held=config.cell.held_requests == "resolve",
         witness_count=len(config.witness),
-        newest_version=config.cell.speak_at_most,
+        newest_version=config.cell.max_protocol_version,
         spool=_spool_settings(config),
         backlog=SpoolSettings(updates.backlog_bytes_max, BACKLOG_MEMORY_ENTRIES, BACKLOG_MEMORY_BYTES),
         feed=_feed_settings(config),

@@ -218,7 +218,7 @@ class WitnessServer:
         self.has_failed = self._is_open = self._has_met_server = False
         self.older_copy = ""
         """Set to the reason if the log is an older copy and the witness must start again without it."""
-        newest = config.cell.speak_at_most
+        newest = config.cell.max_protocol_version
         tls = PeerTls(peer_credentials(paths.keys, config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         hello = Hello(OLDEST_VERSION, newest, release())
         self.marks = LogMarks(directory, config.cell.durability)

@@ -10,7 +10,6 @@ import pytest
 
 from docs.generate import REFERENCE, pages
 from replica_manager.cli.root import spare
-from replica_manager.config.schema import key_spellings
 from replica_manager.protocol.status import Status
 from replica_manager.records.events.alarms import RULES
 from replica_manager.records.events.catalog import EVENT_KINDS
@@ -33,7 +32,7 @@ def test_every_key_is_documented_with_its_default_and_no_other(heading: str) -> 
     text = page("configuration").split(f"## {heading.replace(TOP, 'Top level')}\n")[1].split("\n## ")[0]
     rows = re.findall(r"(?m)^- `(\w+)(?: = (.+?))?`.*?: (.+)", text)
     fields = sections()[heading]
-    assert [key for key, _, _ in rows] == [key_spellings(field.name)[0] for field in fields]
+    assert [key for key, _, _ in rows] == [field.name for field in fields]
     for (_, default, meaning), field in zip(rows, fields, strict=True):
         wanted = field.default_factory() if callable(field.default_factory) else field.default
         assert msgspec.json.decode(default or "null") == (None if field.required else wanted)

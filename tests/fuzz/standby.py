@@ -73,7 +73,9 @@ def parse_requests(data: bytes) -> None:
     domains = {0: SimpleNamespace(synced=0)}
     replicas: Any = SimpleNamespace(all=domains, current=domains, is_settled=True, wake=int)
     replicas.domains = SimpleNamespace(images=tuple)
-    config: Any = SimpleNamespace(cell=SimpleNamespace(speak_at_most=5), limits=SimpleNamespace(frame_bytes_max=1000))
+    config: Any = SimpleNamespace(
+        cell=SimpleNamespace(max_protocol_version=5), limits=SimpleNamespace(frame_bytes_max=1000)
+    )
     with TemporaryDirectory(dir="/dev/shm") as directory:
         journal = Journal(Path(directory) / "notes.json", 10_000, PLACE)
         methods: Any = Applier(config, journal, replicas, lambda *_, **__: None, print).handlers()

@@ -33,8 +33,6 @@ from tests.replica_manager.proxy.web_cell import TIMEOUT_S, WebCell, spare_proxy
 
 pytestmark = pytest.mark.slow
 
-KEPT_FOR_COMPATIBILITY = {"spare_log_write_ms_p50_total"}
-"""The names of release 0.1.0 to which promtool objects."""
 HAPROXY = "/usr/sbin/haproxy"
 MEMBERS = ("s0", "s1", "w0")
 ROUNDS_MAX = 12
@@ -84,10 +82,9 @@ def series_of(scrapes: dict[str, str]) -> dict[str, float]:
 
 
 @pytest.mark.needs("promtool")
-def test_promtool_objects_only_to_names_of_the_first_release(cell: WebCell) -> None:
+def test_promtool_accepts_the_metrics(cell: WebCell) -> None:
     scrapes = scrape(cell)
-    code, output = promtool("check", "metrics", text=scrapes["s0"])
-    assert (code, {line.split()[0] for line in output.splitlines()}) == (3, KEPT_FOR_COMPATIBILITY)
+    assert promtool("check", "metrics", text=scrapes["s0"]) == (0, "")
     assert promtool("check", "metrics", text=scrapes["w0"]) == (0, "")
     assert 'spare_link_up{peer="s1"} 1.0' in scrapes["w0"]
     assert "\nspare_convictions_total 0.0\n" in scrapes["s0"]

@@ -204,10 +204,10 @@ def test_empty_disks_need_consent_if_an_older_release_has_compacted_the_log(
 ) -> None:
     def upgrade(_disks) -> None:
         forget_noted_changes(cell)
-        cell.file.write_text(cell.file.read_text().replace("speak_at_most = 4", ""))
+        cell.file.write_text(cell.file.read_text().replace("max_protocol_version = 4", ""))
 
     cell = make_cell(
-        cell='restart = "never"\nspeak_at_most = 4', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000
+        cell='restart = "never"\nmax_protocol_version = 4', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000
     )
     cell.up()
     writers = write(cell, 150)

@@ -127,7 +127,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     code, _, err = old.spare("cell", "up", "--import", str(file))
     assert code == 2
     assert "already has a state" in err
-    by_hand = ("server", "run", "--id", "0", "--born", "--import", str(file), "--digest", "ab")
+    by_hand = ("server", "run", "--id", "0", "--bootstrap", "--import", str(file), "--digest", "ab")
     for _ in range(2):
         code, _, err = new.spare(*by_hand)
         assert (code, "but ab is required" in err) == (1, True), (

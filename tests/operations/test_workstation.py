@@ -43,7 +43,7 @@ NEED_NO_RUNNING_CELL = {
     *("keys init", "keys issue", "keys operator list", "keys proxy add", "keys proxy list"),
     *("keys front rotate", "keys front finish", "keys migrate", "disks put-back"),
 }
-ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy", "certificate keep"}
+ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "proxy", "certificate keep"}
 HAVE_THEIR_OWN_TESTS = {
     *("image approve", "image revoke"),  # approvals need a driver that boots images
     *("deploy", "undeploy", "server replace", "witness replace"),  # these need SSH

@@ -28,7 +28,7 @@ NOT_DRAWN = {
     "the running cell decides and keeps its state, which tests/simulation checks": (
         "checkpoint, retire, activate, drill, image reject, cell reconfigure"
     ),
-    "`cell up` and `deploy` run it for single members": "server run, witness run, cell supervise, cell keep",
+    "`cell up` and `deploy` run it for single members": "server run, witness run, cell supervise",
 }
 PROMPTS = {"--yes", "--dry-run", "--ask-sudo-password"}
 FLAGS_NOT_DRAWN = {

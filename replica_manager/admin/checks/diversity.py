@@ -159,7 +159,7 @@ def _judge_defect(config: Config, counts: Counter[str], image: str) -> tuple[str
             return "unprotected", f'mode = "{mode}" does not vote'
         detail = f"{own} of {counts.total()} servers run it, and {mode} tolerates {f} faulty"
         return "masked" if own <= f else "unprotected", detail
-    if config.cell.speak_at_most < DIVERSITY_SINCE:
+    if config.cell.max_protocol_version < DIVERSITY_SINCE:
         return "unprotected", f"votes are compared by image only from protocol version {DIVERSITY_SINCE}"
     if others <= f:
         return "unprotected", f"it runs on {own} of {counts.total()} domains, and the rest cannot continue without it"

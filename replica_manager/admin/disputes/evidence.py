@@ -145,7 +145,6 @@ def masked_evidence(
     values: dict[bytes, tuple[bytes, bytes]],
     key: bytes,
     block: int,
-    pause: object = None,
 ) -> MaskedEvidence:
     """Mask a request and the results for it.
 
@@ -156,7 +155,6 @@ def masked_evidence(
         values: the reply and update for each vote digest.
         key: a secret that all servers share, so that their markers are comparable.
         block: the index of the block to include of each part.
-        pause: ignored. Callers of release 0.2.0 pass it.
     """
     request = request and without_mark(request)
     sql = SqlEvidence(request or b"", key) if is_sql(request or b"", values.values()) else None

@@ -119,12 +119,6 @@ class Poison:
         """For each pending skip: the domains that have received the request, according to the answers so far."""
         return {sequence: tuple(sorted(skipping.executed)) for sequence, skipping in self._skipping.items()}
 
-    def conclude(
-        self, live_servers: Iterable[int], can_go_on: Callable[[Container[str]], bool] | None = None
-    ) -> list[tuple[int, int, str]]:
-        """`decide_skips` as releases 0.1.0 and 0.2.0 offered it, where the check was optional."""
-        return self.decide_skips(live_servers, can_go_on or (lambda _: True))
-
     def decide_skips(
         self, live_servers: Iterable[int], can_go_on: Callable[[Container[str]], bool]
     ) -> list[tuple[int, int, str]]:

@@ -95,8 +95,6 @@ class Restarting:
         restarting._run_ids = {DomainId(name): run_id for name, run_id in run_ids}
         return restarting
 
-    lives = run_ids  # the name in release 0.2.0
-
 
 class End(NamedTuple):
     """The record of a domain that crashed without being proven faulty."""

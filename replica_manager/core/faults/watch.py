@@ -255,7 +255,3 @@ class DomainWatch:
         if record is not None and not record.suspicion and domain not in self._suspected:
             self._suspected.add(domain)
             output.proposals.append(encode_entry(Suspected(domain, reason, self._cell.sequence)))
-
-    def is_behind_read(self, feed: Feed) -> bool:
-        """Whether a request is outstanding together with a read, which `Feed` prevents. Kept for release 0.2.0."""
-        return bool(feed.reading and feed.executing)

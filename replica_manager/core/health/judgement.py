@@ -76,8 +76,6 @@ class Facts:
     awaited_servers: tuple[int, ...] = ()
     """The servers that this one does not hear, if they have the last copies of the state (D3)."""
 
-    standing = property(lambda self: self.member_state)  # the name in release 0.2.0
-
 
 def judge(facts: Facts) -> Health:
     """Return the health of the server that knows `facts`."""

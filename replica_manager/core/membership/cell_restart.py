@@ -443,8 +443,6 @@ class LostDomains:
         threshold = cell.threshold if linked else cell.mode.threshold(0, has_unfenced_departure=True)
         return len(back) >= threshold
 
-    take_patient = take_due  # the name in release 0.2.0
-
 
 def backoff_ms(attempt: int) -> int:
     """Return how long to wait after `attempt` attempts that did not help."""

@@ -31,8 +31,6 @@ class LagSettings:
     timeout_ms: int = 10_000
     """Beyond either limit, a server is lagging if it has not reached what was stable here this long ago."""
 
-    patience_ms = property(lambda self: self.timeout_ms)  # the name in release 0.2.0
-
 
 class LagMonitor:
     """Monitors how far the other live servers lag behind this one."""

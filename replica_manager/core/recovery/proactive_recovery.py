@@ -60,8 +60,6 @@ class RecoverySettings:
     proving_votes: int = 100
     """Number of stable votes that an active domain on a new image must cast before the image is accepted."""
 
-    patience_ms = property(lambda self: self.timeout_ms)  # the name in release 0.2.0
-
 
 class ProactiveRecovery:
     """One server's part in the proactive recoveries of its cell."""

@@ -43,6 +43,8 @@ DEPARTURE_MARGIN_S = 10
 def host_config(text: str, catalog: Path) -> Config | None:
     """Return the configuration that a host with the images in `catalog` reads from `text`; None if it is invalid."""
     parsed = parse(text, Config)
+    if isinstance(section := parsed.values.get("cell"), dict) and "speak_at_most" in section:
+        section["max_protocol_version"] = section.pop("speak_at_most")  # The file of a member of 0.5.0 may have it.
     report = Report(positions=find_positions(parsed.text), findings=list(parsed.findings))
     config = decode(parsed.values, report)
     if any(finding.severity == "error" for finding in report.findings):

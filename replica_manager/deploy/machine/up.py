@@ -324,8 +324,7 @@ def _start(
     records: list[ProcessRecord] = []
     for kind, member in _members(config, restart):
         # Members cannot tell a new cell from a lost log, so they are told explicitly.
-        # Pass `--born` instead of `--bootstrap`, because the member may run release 0.1.0.
-        words = ("--born", *import_words(kind, imported)) if is_new else options.words(kind)
+        words = ("--bootstrap", *import_words(kind, imported)) if is_new else options.words(kind)
         command = (*command_of(kind, member, config.path), *words)
         records.append(start_member(paths, network, kind, member, command, publish.get((kind, member), "")))
         report(f"{kind} {member}: process {records[-1].identity.pid}, log {records[-1].log}")

@@ -95,9 +95,6 @@ class AuditRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         value = self.data.get(key)
         return value if isinstance(value, int) else 0
 
-    # Alias for release 0.1.0.
-    is_birth = is_bootstrap
-
 
 class Line(msgspec.Struct, frozen=True):
     """One parsed line of an audit log."""

@@ -57,7 +57,6 @@ _SERVER_MEASURES = (
     _Measure("spare_attesting", "With minbft and reminbft: whether the server uses its TPM.", ("is_attesting",)),
     _Measure("spare_protocol_version", "Protocol version that the cell uses.", ("version", "cell")),
     _Measure("spare_log_write_median_seconds", "Median duration of a log write.", ("counters", _MEDIAN), False, 1e-3),
-    _Measure("spare_log_write_ms_p50_total", "Deprecated: median log write time in ms.", ("counters", _MEDIAN)),
     _Measure("spare_stability_threshold", "Matching votes that make a reply stable.", ("threshold",)),
     _Measure("spare_delivered_sequence", "Newest sequence number delivered by the agreement.", ("delivered",)),
     _Measure("spare_stable_sequence", "Sequence number up to which all requests are stable.", ("stable",)),

@@ -55,7 +55,7 @@ class Applier:
 
     def progress(self) -> Progress:
         """Return how far this server has come."""
-        notes, replicas, version = self._journal.notes, self._replicas, self._config.cell.speak_at_most
+        notes, replicas, version = self._journal.notes, self._replicas, self._config.cell.max_protocol_version
         facts = version, replicas.domains.images(), self._journal.is_disk_full()
         return Progress(notes.place, len(replicas.current), replicas.is_settled, notes.is_sealed, *facts)
 

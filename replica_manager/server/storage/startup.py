@@ -99,7 +99,7 @@ class ServerLog:
         is_empty = is_log_empty(self.storage)
         if self.member_state is MemberState.SERVING and (self.marks.has_former or not is_empty):
             raise (ImportUnfinished if self.marks.is_importing else CellHasServed)(self._state_dir)
-        require_readable(self.storage, self._config.cell.speak_at_most)
+        require_readable(self.storage, self._config.cell.max_protocol_version)
         if is_sole_survivor:
             self.storage.write(writes_to_undo_departure(read_log(self.storage, new_buffer())))
         self.start = recall(self.storage, self.member_state, is_complete=is_complete)
@@ -132,7 +132,7 @@ class ServerLog:
         if self.member_state is not MemberState.RETURNING or self.start.compacted_change:
             return
         self.imported, checkpoint = read_import(self.storage), self.start.cell
-        if checkpoint is None or not may_hide_changes(self.storage, checkpoint, self._config.cell.speak_at_most):
+        if checkpoint is None or not may_hide_changes(self.storage, checkpoint, self._config.cell.max_protocol_version):
             return
         if not self._is_loss_accepted:
             self.start = self.start._replace(compacted_change=1)

@@ -204,8 +204,11 @@ def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: 
     ("words", "said"),
     [
         (("cell", "up", "--digest", "ab"), "--digest needs --import"),
-        (("server", "run", "--id", "0", "--born", "--import", "f"), "--import and --digest must be used together"),
-        (("server", "run", "--id", "0", "--born", "--digest", "ab"), "--import and --digest must be used together"),
+        (("server", "run", "--id", "0", "--bootstrap", "--import", "f"), "--import and --digest must be used together"),
+        (
+            ("server", "run", "--id", "0", "--bootstrap", "--digest", "ab"),
+            "--import and --digest must be used together",
+        ),
         (("server", "run", "--id", "0", "--import", "f", "--digest", "ab"), "--import requires --bootstrap"),
     ],
 )

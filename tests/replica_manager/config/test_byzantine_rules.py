@@ -9,7 +9,6 @@ from click.testing import CliRunner
 from replica_manager.cli.root import spare
 from replica_manager.config.byzantine_rules import UNUSED_KEYS, Tolerance, proxy_address, tolerance_of, weights_of
 from replica_manager.config.loader import examine, load
-from replica_manager.config.schema import RENAMED_KEYS
 from tests.replica_manager.config.cell_files import write
 
 
@@ -81,7 +80,7 @@ def test_the_dissent_interval_applies_with_strict_determinism(tmp_path: Path) ->
 def test_every_unused_key_exists(tmp_path: Path) -> None:
     config = load(write(tmp_path))
     for section, keys in UNUSED_KEYS.items():
-        assert set(keys.split()) <= {*getattr(config, section).__struct_fields__, *RENAMED_KEYS.values()}
+        assert set(keys.split()) <= set(getattr(config, section).__struct_fields__)
 
 
 def test_the_proxy_takes_over_the_published_address(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Keys with two spellings, and the docstrings from which the configuration reference is generated."""
+"""The key of the protocol version, and the docstrings from which the configuration reference is generated."""
 
 import ast
 import inspect
@@ -11,7 +11,6 @@ import pytest
 from replica_manager.config import schema
 from replica_manager.config.findings import Finding
 from replica_manager.config.loader import examine, load
-from replica_manager.config.schema import CellSection
 
 HEAD = """[hypervisor]
 driver = "subprocess"
@@ -21,7 +20,6 @@ name = "shop"
 """
 FIRST_LINE = HEAD.count("\n") + 1
 SERVICE = '[service]\ncommand = ["env", "{channel}"]\n'
-each_spelling = pytest.mark.parametrize("key", ["max_protocol_version", "speak_at_most"])
 
 
 def write(directory: Path, cell: str, rest: str = "") -> Path:
@@ -36,44 +34,34 @@ def only_finding(path: Path) -> Finding:
     return finding
 
 
-@each_spelling
-def test_either_spelling_sets_the_field(key: str, tmp_path: Path) -> None:
-    assert load(write(tmp_path, f"{key} = 2")).cell.speak_at_most == 2
-
-
-def test_the_constructor_and_the_stored_configuration_keep_the_old_name() -> None:
-    """Release 0.1.0 rejects a `cell.json` with an unknown key."""
-    stored = msgspec.to_builtins(CellSection(name="shop", speak_at_most=1))
-    assert stored["speak_at_most"] == 1
+def test_the_applied_settings_have_the_key_that_release_0_5_0_reads(tmp_path: Path) -> None:
+    stored = msgspec.to_builtins(load(write(tmp_path, "max_protocol_version = 2")).cell)
+    assert stored["speak_at_most"] == 2
     assert "max_protocol_version" not in stored
 
 
-def test_both_spellings_together_are_one_error_that_names_both(tmp_path: Path) -> None:
-    path = write(tmp_path, "max_protocol_version = 1\nspeak_at_most = 1", 'determinism = "best-effort"')
-    finding = only_finding(path)
-    assert (finding.severity, finding.line) == ("error", FIRST_LINE + 1)
-    assert "`max_protocol_version` and `speak_at_most`" in finding.message
+def test_a_removed_key_gets_its_upgrade_step(tmp_path: Path) -> None:
+    finding = only_finding(write(tmp_path, "speak_at_most = 2"))
+    assert (finding.severity, finding.line) == ("error", FIRST_LINE)
+    assert finding.hint == "rename it to `max_protocol_version`"
 
 
-@each_spelling
 @pytest.mark.parametrize(("value", "words"), [("99", "expected an integer"), ("1", "needs protocol version")])
-def test_an_error_has_the_spelling_and_line_of_the_file(key: str, value: str, words: str, tmp_path: Path) -> None:
-    finding = only_finding(write(tmp_path, f"{key} = {value}", 'determinism = "best-effort"'))
-    assert (finding.path, finding.line) == (f"cell.{key}", FIRST_LINE)
+def test_an_error_has_the_key_and_its_line(value: str, words: str, tmp_path: Path) -> None:
+    finding = only_finding(write(tmp_path, f"max_protocol_version = {value}", 'determinism = "best-effort"'))
+    assert (finding.path, finding.line) == ("cell.max_protocol_version", FIRST_LINE)
     assert words in finding.message
 
 
-@each_spelling
-def test_a_warning_about_another_key_has_the_spelling_of_the_file(key: str, tmp_path: Path) -> None:
-    finding = only_finding(write(tmp_path, f"{key} = 2", "[limits]\nrequest_bytes_max = 9000000"))
-    assert f"while {key} = 2" in finding.message
+def test_a_warning_about_another_key_names_the_limit(tmp_path: Path) -> None:
+    finding = only_finding(write(tmp_path, "max_protocol_version = 2", "[limits]\nrequest_bytes_max = 9000000"))
+    assert "while max_protocol_version = 2" in finding.message
 
 
-@each_spelling
-def test_hints_know_both_spellings(key: str, tmp_path: Path) -> None:
-    assert only_finding(write(tmp_path, f"{key[:-1]} = 2")).suggestion == f"did you mean `{key}`?"
-    assert only_finding(write(tmp_path, "", f"{key} = 2")).suggestion == "it belongs in [cell]"
-    assert only_finding(write(tmp_path, f"{key} = 02")).suggestion.startswith("write a plain number")
+def test_hints_name_the_key(tmp_path: Path) -> None:
+    assert only_finding(write(tmp_path, "max_protocol_versio = 2")).suggestion == "did you mean `max_protocol_version`?"
+    assert only_finding(write(tmp_path, "", "max_protocol_version = 2")).suggestion == "it belongs in [cell]"
+    assert only_finding(write(tmp_path, "max_protocol_version = 02")).suggestion.startswith("write a plain number")
 
 
 def test_every_section_and_field_has_a_docstring() -> None:

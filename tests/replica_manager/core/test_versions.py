@@ -117,7 +117,7 @@ def test_a_disconnected_member_may_return_with_another_release() -> None:
 
 
 def test_a_server_raises_no_farther_than_it_may_speak_itself() -> None:
-    """`speak_at_most` holds a cell back."""
+    """`max_protocol_version` holds a cell back."""
     one = raising(newest=1)
     one.on_up(S1, 2)
     one.on_up(W0, 2)

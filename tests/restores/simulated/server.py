@@ -51,7 +51,7 @@ class Server(Process):
         if "--import" in words:
             with OpenStateFile(Path(words[words.index("--import") + 1])) as file:
                 self.catch_up(json.loads(file.verify().part(0)))
-        if "--born" in words:
+        if "--bootstrap" in words:
             self.renew()
         elif disks := self._storage.disks():
             self._disk = os.open(disks[0][0], os.O_RDONLY)

@@ -36,7 +36,7 @@ def ensure_supervisor(paths: CellPaths, report: Reporter) -> None:
     if find_supervisor(paths) is not None:
         if _is_of_this_release(paths):
             return
-        # It would keep its old behavior after the members are upgraded. Release 0.1.0 renews no certificates.
+        # It would keep its old behavior after the members are upgraded.
         report("replacing the supervisor, which belongs to another release")
         stop_supervisor(paths, report)
     identity, _ = start_detached(

@@ -32,7 +32,7 @@ from tests.replica_manager.admin.byzantine.fake_servers import (
 WORKS = """
     certificate renew, certificate status,
     cell apply, server reload, witness reload,
-    backup, cell check, cell down, cell keep, cell reconfigure, cell supervise, cell up, checkpoint, clock accept,
+    backup, cell check, cell down, cell reconfigure, cell supervise, cell up, checkpoint, clock accept,
     dashboard, deploy, disks list, disks prune, events, explain, history, image add, image approve, image history,
     image list, image prune, logs, outbox delete, outbox list, outbox retry,
     image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,

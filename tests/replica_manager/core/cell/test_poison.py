@@ -3,12 +3,8 @@
 Source: docs/internals/rules.md, L13.
 """
 
-from collections.abc import Callable, Container
-
-import pytest
-
 from replica_manager.core.cell.poison import Death, Poison
-from replica_manager.protocol.reasons import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN, TOO_FEW_LEFT
+from replica_manager.protocol.reasons import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN
 
 
 def held_after(deaths: int, f_prime: int) -> Poison:
@@ -167,13 +163,3 @@ def test_a_domain_that_the_first_crash_itself_activated_counts_again() -> None:
     poison = Poison()
     poison.note_death(5, 1, Death(0, 1, 7))
     assert poison.note_death(5, 1, Death(0, 7, 9))
-
-
-@pytest.mark.parametrize(("can_go_on", "objection"), [(None, ""), (lambda _: False, TOO_FEW_LEFT)])
-def test_programs_of_earlier_releases_may_omit_the_check_for_enough_domains(
-    can_go_on: Callable[[Container[str]], bool] | None, objection: str
-) -> None:
-    poison = Poison()
-    poison.begin_skipping(5, 9)
-    poison.consent(0, 5, is_open=True, has_fresh_domain=True)
-    assert poison.conclude([0], can_go_on) == [(5, 9, objection)]

@@ -533,16 +533,6 @@ def test_a_read_is_not_mistaken_for_the_request_with_the_same_number() -> None:
     assert read_on(bench, APPLIED_MS + EXECUTION_MS + TICK_MS) == [NO_SYNC]
 
 
-@pytest.mark.parametrize(("is_reading", "is_executing"), [(True, True), (True, False), (False, True)])
-def test_a_request_is_behind_a_read_only_if_both_are_outstanding(is_reading: bool, is_executing: bool) -> None:
-    bench = Bench()
-    if is_reading:
-        bench.read(1)
-    if is_executing:
-        bench.execute(is_stable=False)
-    assert bench.watch.is_behind_read(bench.feeds[ACTIVE]) is (is_reading and is_executing)
-
-
 def test_a_domain_that_starts_its_application_is_not_late() -> None:
     """Each answer allows another start, and the usual limit applies afterwards."""
     bench = Bench()

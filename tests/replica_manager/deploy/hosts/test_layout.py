@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.config.loader import load
+from replica_manager.deploy.hosts.layout import host_config
 from tests.replica_manager.deploy.hosts.fake_hosts import TEXT, config_of
 
 
@@ -22,3 +23,9 @@ def test_derived_defaults_are_those_of_the_host(text: str, tmp_path: Path) -> No
     planned, read = config_of(text), load(file)
     for section in ("service", "http", "limits", "updates", "timeouts", "hypervisor"):
         assert getattr(planned, section) == getattr(read, section)
+
+
+def test_the_file_that_a_member_of_release_0_5_0_runs_with_is_read() -> None:
+    config = host_config(TEXT.replace("[cell]\n", "[cell]\nspeak_at_most = 6\n"), Path("/images"))
+    assert config is not None
+    assert config.cell.max_protocol_version == 6

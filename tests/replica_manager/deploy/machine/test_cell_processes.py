@@ -76,10 +76,10 @@ def test_after_a_failed_first_start_the_next_one_bootstraps_again(cell: Cell) ->
     cell.behaviour.clear()
     cell.up()
     assert not half.exists()
-    assert all("--born" in Path(f"/proc/{pid}/cmdline").read_text() for pid in cell.pids)
+    assert all("--bootstrap" in Path(f"/proc/{pid}/cmdline").read_text() for pid in cell.pids)
     cell.down()
     cell.up()
-    assert not any("--born" in Path(f"/proc/{pid}/cmdline").read_text() for pid in cell.pids)
+    assert not any("--bootstrap" in Path(f"/proc/{pid}/cmdline").read_text() for pid in cell.pids)
 
 
 def test_a_state_directory_with_other_files_is_refused(cell: Cell) -> None:
@@ -325,7 +325,7 @@ def test_after_an_interrupted_purge_the_cell_starts_anew_or_is_purged(
         with pytest.raises(KeyboardInterrupt):
             cell.down(purge=True)
     cell.up()
-    assert all("--born" in Path(f"/proc/{pid}/cmdline").read_text() for pid in cell.pids)
+    assert all("--bootstrap" in Path(f"/proc/{pid}/cmdline").read_text() for pid in cell.pids)
     cell.down(purge=True)
     assert not cell.paths.state_dir.exists()
 

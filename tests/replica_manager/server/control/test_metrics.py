@@ -41,12 +41,10 @@ def test_health_is_in_the_metrics() -> None:
     assert samples["spare_emulation_fallback", (("reason", "/dev/kvm is missing"),)] == 1
 
 
-def test_the_median_is_a_gauge_under_both_names() -> None:
+def test_the_median_is_a_gauge() -> None:
     """Prometheus would take each fall of a counter for a reset."""
     text = render(new_registry(lambda: Status.parse(STATUS))).decode()
     assert "# TYPE spare_log_write_median_seconds gauge\nspare_log_write_median_seconds 0.002\n" in text
-    assert "# TYPE spare_log_write_ms_p50_total gauge\nspare_log_write_ms_p50_total 2.0\n" in text
-    assert text.count("\nspare_log_write_ms_p50_total ") == 1
 
 
 def test_histogram_buckets_are_cumulative_and_in_seconds() -> None:

@@ -11,9 +11,9 @@ from typing import Any, TextIO
 import msgspec
 import pytest
 
-from replica_manager.deploy.machine.member_process import start_detached, start_member
+from replica_manager.deploy.machine.member_process import start_member
 from replica_manager.deploy.machine.supervisor import supervisor
-from replica_manager.deploy.machine.supervisor.process import ensure_supervisor, stop_supervisor, supervisor_command
+from replica_manager.deploy.machine.supervisor.process import ensure_supervisor
 from replica_manager.deploy.machine.supervisor.supervisor import (
     DELAY_S_MAX,
     DELAY_S_MIN,
@@ -123,7 +123,7 @@ def test_a_killed_member_is_restarted_without_a_bootstrap(cell: Cell) -> None:
     kept = keep(cell, scenario)
     assert kept.kinds() == ["keeper_started", *2 * ["member_ended", "member_started"], "keeper_stopping"]
     words = Path(f"/proc/{kept.record('server 1').identity.pid}/cmdline").read_text()
-    assert "--born" not in words
+    assert "--bootstrap" not in words
 
 
 @pytest.mark.long
@@ -241,18 +241,6 @@ def test_a_member_is_restarted_although_the_supervisors_log_is_full(
             await running
 
     asyncio.run(scenario())
-
-
-def test_a_supervisor_started_as_by_the_first_release_is_found_and_stopped(cell: Cell) -> None:
-    """Release 0.1.0 ran `spare cell keep` and wrote a record without a release."""
-    cell.up()
-    stop_supervisor(cell.paths, cell.lines.append)
-    command = ["keep" if word == "supervise" else word for word in supervisor_command(cell.paths)]
-    old, _ = start_detached("the supervisor", command, cell.paths.supervisor_log, {})
-    cell.paths.supervisor_record.write_bytes(msgspec.json.encode(old))
-    assert find_supervisor(cell.paths) == old
-    stop_supervisor(cell.paths, cell.lines.append)
-    assert not is_alive(old)
 
 
 def test_a_supervisor_of_another_release_is_replaced(cell: Cell) -> None:
