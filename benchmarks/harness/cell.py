@@ -213,6 +213,7 @@ def cell_text(plan: MeasuredPlan) -> str:
             "stall_max_ms": plan.stall_start_ms if plan.stall_start_ms > TimeoutsSection().stall_max_ms else None,
         },
         **({"gateway": plan.gateway} if plan.gateway else {}),
+        "recovery": {"interval_s": 0},  # In the Byzantine modes, the time of day could start one in any measurement.
         "updates": {"refresh_updates_max": plan.refresh_updates_max or None},
         "hypervisor": hypervisor_section(plan.driver, images)
         | ({"image_dir": images} if has_image else {})

@@ -281,9 +281,9 @@ class Nfs(Struct, frozen=True):
     quota_mib: Annotated[int, Meta(ge=1, le=131072)] = 512
     root_squash: bool = True
     """Whether a client's root acts as the user nobody."""
-    revision: Annotated[int, Meta(ge=1, le=2)] = 1
-    """With 2, the cell refuses to run a change again whose reply it may have forgotten. Only 1 can vote beside an image
-    of release 0.4.0."""
+    revision: Annotated[int, Meta(ge=1, le=2)] = 2
+    """With 2, the cell refuses to run a change again whose reply it may have forgotten. Images with different revisions
+    cannot vote together."""
 
 
 class Http(Struct, frozen=True):
@@ -512,7 +512,7 @@ class ServiceDescription(Struct, frozen=True):
     java: Java | None = None
     nfs: Nfs | None = None
     daemon: list[Daemon] = []
-    stray_changes: Literal["undo", "refuse"] = "undo"
+    stray_changes: Literal["undo", "refuse"] = "refuse"
     """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
     settle_s: Annotated[int, Meta(ge=0, le=300)] | None = None
     """This much of the application's time passes at once after each reply. Its writes belong to that request."""

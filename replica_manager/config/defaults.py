@@ -220,6 +220,8 @@ def derive_defaults(config: Config, report: Report) -> Config:
     """Return `config` with the defaults that follow from other settings."""
     if config.cell.has_tpms and not report.is_given(("byzantine", "checkpoint_slots")):
         config = replace(config, byzantine=replace(config.byzantine, checkpoint_slots=TPM_CHECKPOINT_SLOTS))
+    if not config.cell.is_byzantine and mode_of(config.cell.mode, 1).is_baseline:
+        config = replace(config, recovery=replace(config.recovery, interval_s=0))  # It would always be overdue.
     return _derive_weight(derive_sizes(config, report), report)
 
 

@@ -196,10 +196,10 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     """For a cell that serves PostgreSQL: let transactions write at the same time, with PostgreSQL's own isolation
     levels. If false, every transaction is serializable. Only the proxy reads it, when it starts. See
     docs/serve/postgresql.md."""
-    readers_keep_turn: bool = True
+    readers_keep_turn: bool = False
     """For a cell that serves PostgreSQL: let writers wait for a slow transaction that has only read, so that it need
     not retry if it writes later. It has no effect with `concurrent_writers`. Only the proxy reads it, when it starts.
-    `spare init` writes false. See docs/serve/postgresql-transactions.md."""
+    See docs/serve/postgresql-transactions.md."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -466,8 +466,9 @@ class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[recovery]`: proactive recovery, which replaces domains even though no fault is known, and scrubs."""
 
-    interval_s: Span = 0
-    """Seconds from the end of one recovery to the start of the next. 0 disables this trigger."""
+    interval_s: Span = 86_400
+    """Seconds from the end of one recovery to the start of the next. 0 disables this trigger. The modes `crash` and
+    `appbft` have no recoveries."""
     updates: Span = 0
     """Start a recovery when this many requests have changed the state since the last one. 0 disables this trigger."""
     resilient_every: Count = 10

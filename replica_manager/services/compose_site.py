@@ -229,7 +229,7 @@ def _make_directory(directory: Path, mode: int, undo: ExitStack) -> None:
 
 def _write_site(directory: Path, draft: Draft, cell: str, undo: ExitStack) -> tuple[Path, ...]:
     description, secrets = draft.description, directory / SECRETS_DIRECTORY_NAME
-    description = description | {"stray_changes": "refuse", "settle_s": SETTLE_S}
+    description = description | {"settle_s": SETTLE_S}
     description["container"] = description["container"] | {"daemons": True}
     contents = {directory / DESCRIPTION_FILE: render(description).encode(), directory / CELL_FILE: cell.encode()}
     contents |= {secrets / file: content for file, content in draft.passwords.files.items()}

@@ -20,10 +20,6 @@ from replica_manager.services.description_check import CELL_FILE, load_descripti
 from replica_manager.services.errors import ServiceError
 from replica_manager.system.manual import locate_pages
 
-_STRAY_CHANGES: Final = (
-    "# SPARE cannot keep data that the service saves outside a request. Refuse writes then, instead of losing more.\n"
-    'stray_changes = "refuse"'
-)
 _SETTLE: Final = (
     f"# What its timers save within this time after a reply belongs to that request.\nsettle_s = {SETTLE_S}"
 )
@@ -32,11 +28,6 @@ POSTGRES_PORT: Final = 6432
 """In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
 NFS_PORT: Final = 2049
 
-RECOVERY_SECTION: Final = """
-[recovery]
-# Replace domains from a clean image every day; see docs/operate/drills.md#run-a-recovery.
-interval_s = 86400
-"""
 _CELL_START: Final = """\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
 # docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
@@ -47,12 +38,11 @@ name = "{cell}"
 # Built from service.toml by `spare image build .`
 image = "{image}"\
 """
-_DOMAIN_SECTIONS: Final = f"""\
-{RECOVERY_SECTION}
+_DOMAIN_SECTIONS: Final = """
 [hypervisor]
 # "libvirt": virtual machines. "lxc": containers, faster and less isolated.
-driver = "{{driver}}"
-{{isolation}}"""
+driver = "{driver}"
+{isolation}"""
 _CELL: Final = f"""\
 {_CELL_START}
 listen = "http"
@@ -92,8 +82,7 @@ lanes = 4
 # isolation levels, which suits applications that were written for PostgreSQL. Restart the proxy after a change.
 concurrent_writers = false
 # Without concurrent writers, a slow transaction that reads and then writes may have to retry after SQLSTATE 40001.
-# If the application cannot retry, set this to true. Writers then wait for such a transaction.
-readers_keep_turn = false
+# If the application cannot retry, set readers_keep_turn = true. Writers then wait for such a transaction.
 # As in service.toml, for a proxy on a host that lacks the image.
 request_timeout_s = {{timeout_s}}
 {_DOMAIN_SECTIONS}
@@ -193,7 +182,7 @@ def create_site(
     description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
     if not client:
-        description = re.sub(r"(?m)^name = .*", f"\\g<0>\n{_STRAY_CHANGES}\n{_SETTLE}", description, count=1)
+        description = re.sub(r"(?m)^name = .*", f"\\g<0>\n{_SETTLE}", description, count=1)
     if url and not client:
         description = _with_url(description, url)
     if locale is not None:

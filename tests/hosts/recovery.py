@@ -129,7 +129,7 @@ def renewable_site(
     command.write_text(_COMMAND.format(python=sys.executable, path=path))
     command.chmod(0o755)
     with site.editing() as document:
-        document["recovery"].update(host_command=["./reinstall"], host_interval_s=INTERVAL_S)
+        document.setdefault("recovery", {}).update(host_command=["./reinstall"], host_interval_s=INTERVAL_S)
     site.file.write_text(site.file.read_text() + PATIENT.replace("crash_ms = 8000\n", ""))
 
     class Controller(socketserver.StreamRequestHandler):

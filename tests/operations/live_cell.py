@@ -107,6 +107,8 @@ class LiveCell(LocalCell):
                 f'mode = "{mode}"\nservers = {servers}\n{cell}',
                 byzantine_members(servers, is_http=is_http, **byzantine or {}),
             )
+            if "[recovery]" not in rest:
+                rest += "\n[recovery]\ninterval_s = 0"  # The time of day could start one in any test.
         else:
             cell, members = f"witnesses = {witnesses}\n{cell}", loopback_members(witnesses=witnesses, is_http=is_http)
             rest = f"crash_ms = {crash_ms}\nfence_delay_ms = 1000\n{rest}"

@@ -38,7 +38,7 @@ def test_a_new_site_serves_files_with_its_settings(directory: Path, catalog: Cat
     spare(directory, "init", site.name, "--service", "nfs", "--mode", mode, "--driver", "lxc")
     edit(site / "service.toml", "quota_mib = 512", "quota_mib = 1")
     edit(site / "service.toml", '"/files"', '"/srv/shared"')
-    edit(site / "service.toml", "revision = 2", "revision = 1")
+    edit(site / "service.toml", "[nfs]", "[nfs]\nrevision = 1")
     edit(site / "spare.toml", "[hypervisor]", "[hypervisor]\ncpu_weight_background = 1.0")
     (layers := catalog.directory / ".layers").mkdir(parents=True, exist_ok=True)
     (site / "var/images").mkdir(parents=True)

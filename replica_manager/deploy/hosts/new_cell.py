@@ -16,7 +16,7 @@ from replica_manager.deploy.hosts.cell_file import Host, require_valid, spread
 from replica_manager.deploy.hosts.front.gateways import client_name, gateway_hosts
 from replica_manager.protocol.modes import TPM_MODES
 from replica_manager.services.description_check import CELL_FILE
-from replica_manager.services.new_site import NFS_PORT, RECOVERY_SECTION, cell_name, create_site, with_swap
+from replica_manager.services.new_site import NFS_PORT, cell_name, create_site, with_swap
 from replica_manager.system.manual import locate_pages
 
 _CELL = """\
@@ -27,7 +27,7 @@ name = "{cell}"
 
 [service]
 image = "{image}"
-{service}{recovery}
+{service}
 [hypervisor]
 # "libvirt": virtual machines. "lxc": containers, faster and less isolated.
 driver = "{driver}"
@@ -151,7 +151,6 @@ def create_cell(
     text = _CELL.format(
         cell=cell_name(directory, service),
         image=service,
-        recovery=RECOVERY_SECTION,
         service=_RUBIS if service.startswith("rubis") else "",
         driver=driver,
         isolation='isolation = "none"\n' if driver == "subprocess" else "",

@@ -93,8 +93,6 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
     for job in (*workers, *once):
         share_environment(draft, job)
     _convert_application(draft, proxies, choices)
-    # If the application caches stored data, all new replicas are equally stale, and no vote can reveal that.
-    draft.description["container"]["restart_on_rewind"] = True
     convert_stores(draft, stores)
     convert_migrations(draft, once)
     for worker in workers:

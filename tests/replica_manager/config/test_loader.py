@@ -369,6 +369,7 @@ def test_a_complete_configuration_survives_a_round_trip(tmp_path: Path) -> None:
     path.write_text(SMALLEST)
     values = msgspec.to_builtins(msgspec.structs.replace(load(path), path=None))
     del values["path"]
+    values["cell"]["max_protocol_version"] = values["cell"].pop("speak_at_most")  # its name in stored settings
     again = tmp_path / "again.toml"
     again.write_text(as_toml(values))
     assert msgspec.structs.replace(load(again), path=path) == load(path)

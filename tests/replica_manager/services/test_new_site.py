@@ -28,9 +28,8 @@ ROOT_SETTINGS = {"help_option_names": spare.context_settings["help_option_names"
 """click caches the help option of a command at its first use, for all later tests in the process."""
 
 
-@pytest.mark.parametrize(("template", "value"), [("node", "refuse"), ("postgresql", "undo")])
-def test_a_new_web_site_refuses_writes_after_a_loss(tmp_path: Path, template: str, value: str) -> None:
-    assert compile_description(new_site(tmp_path, template).description).stray_changes == value
+def test_a_new_web_site_refuses_writes_after_a_loss(tmp_path: Path) -> None:
+    assert compile_description(new_site(tmp_path, "node").description).stray_changes == "refuse"
 
 
 @pytest.mark.parametrize("template", [name for name in template_names() if name not in ("nfs", "postgresql")])

@@ -61,7 +61,7 @@ def test_the_image_gets_only_the_public_half_of_the_key(tmp_path: Path) -> None:
     [
         ('"/files"', '"/srv/a"', "--revision 2 --export /srv/a --quota-bytes 536870912"),
         ("quota_mib = 512", "quota_mib = 1", "--quota-bytes 1048576"),
-        ("revision = 2", "", ".pub --export /files --quota-bytes 536870912"),
+        ("[nfs]", "[nfs]\nrevision = 1", ".pub --export /files --quota-bytes 536870912"),
         ("= true", "= false", "--no-root-squash"),
     ],
 )
@@ -123,7 +123,7 @@ def image_of(file: Path, catalog: Catalog) -> str:
         ('"/files"', '"/srv"', "export", "upgrade"),
         ("= true", "= false", "root_squash", "upgrade"),
         ("quota_mib = 512", "quota_mib = 1", "quota_mib", "quota"),
-        ("revision = 2", "", "revision", "upgrade"),
+        ("[nfs]", "[nfs]\nrevision = 1", "revision", "upgrade"),
         ("= 6000", "= 5120", "disk_mib", "upgrade"),
     ],
 )

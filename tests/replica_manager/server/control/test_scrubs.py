@@ -1,11 +1,11 @@
 """The schedule of scrubs and recoveries. `tests/operations/test_scrubs.py` runs it."""
 
 import asyncio
-import tomllib
 from pathlib import Path
 
 import pytest
 
+from replica_manager.config.loader import load
 from replica_manager.deploy.hosts.new_cell import create_cell
 from replica_manager.server.control.scrubs import LOOK_S, Scrubs, Timetable
 from replica_manager.server.domains.service_watch import ServiceWatch
@@ -28,7 +28,13 @@ def test_a_clock_that_was_far_ahead_postpones_nothing() -> None:
 @pytest.mark.parametrize("mode", ["spare", "rebft"])
 def test_a_new_cell_recovers_daily(tmp_path: Path, service: str, mode: str) -> None:
     create_cell(tmp_path, service, "lxc", (), mode=mode)
-    assert tomllib.loads((tmp_path / "spare.toml").read_text())["recovery"] == {"interval_s": 86_400}
+    assert load(tmp_path / "spare.toml").recovery.interval_s == 86_400
+
+
+@pytest.mark.parametrize("mode", ["crash", "appbft"])
+def test_a_mode_without_recoveries_schedules_none(tmp_path: Path, mode: str) -> None:
+    (file,) = create_cell(tmp_path, "key-value", "lxc", (), mode=mode)
+    assert load(file).recovery.interval_s == 0
 
 
 def test_a_scrub_waits_until_a_new_cell_has_booted(tmp_path: Path) -> None:

@@ -69,14 +69,12 @@ def test_an_ordinary_project_needs_nothing_else() -> None:
         "memory_mib": 1024,
         "request_timeout_s": 90,
         "warm_up": ["/up"],
-        "stray_changes": "refuse",
         "settle_s": 5,
         "state": ["/app/media"],
         "container": {
             "image": "127.0.0.1:9/shop:1",
             "command": ["gunicorn", "-w", "1", "--timeout", "90", "shop"],
             "port": 8000,
-            "restart_on_rewind": True,
             "daemons": True,
             "hosts": ["web", "sql"],
             "migrate": [["shop", "migrate"], ["shop", "seed"]],
@@ -229,7 +227,7 @@ def test_an_image_is_a_project_of_one_service_but_a_mistyped_word_is_not() -> No
     assert "wordpress" in CliRunner().invoke(new, ["a", "--from", "wordpres", "--offline"]).output
     CliRunner().invoke(new, ["a", "--from", "shop:1", "--port", "81", "--offline"], catch_exceptions=False)
     assert 'image = "shop:1"\nport = 81' in Path("a/service.toml").read_text()
-    assert 'stray_changes = "refuse"' in Path("a/service.toml").read_text()
+    assert "settle_s = 5" in Path("a/service.toml").read_text()
 
 
 @pytest.mark.parametrize(

@@ -46,8 +46,7 @@ def test_concurrent_writers_concern_the_proxy_and_no_member(tmp_path: Path, mode
     hosts = ("a,b,c",) if mode == "spare" else ("a,b,c,d", "--front-hosts", "x,y")
     file = init(tmp_path, "--concurrent-writers", "--mode", mode, "--hosts", *hosts, *FRONT, service="postgresql")
     concurrent, report = examine(file)
-    # A cell file of release 0.3.0 has neither key, and its transactions must keep waiting for each other.
-    file.write_text(file.read_text().replace("concurrent_writers = true", "").replace("readers_keep_turn = false", ""))
+    file.write_text(file.read_text().replace("concurrent_writers = true", "readers_keep_turn = true"))
     serial = load(file)
     assert report.findings == changed_keys(serial, concurrent, MemberId.server(0)) == []
     options = [_postgres_options(config, "127.0.0.1:6432", None, None) for config in (serial, concurrent)]

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 def test_the_schedule_outlasts_any_error_and_follows_new_timeouts(tmp_path: Path, monkeypatch) -> None:
     cell, limits_s = Hosts(tmp_path), list[float]()
-    text = cell.text.replace("[recovery]", '[recovery]\nhost_command = ["true"]\nhost_interval_s = 60')
+    text = cell.text + '[recovery]\nhost_command = ["true"]\nhost_interval_s = 60\n'
     cell.file.write_text(f"{text}\n[timeouts]\nstate_ms = 100000\n")
     boot_s = load(cell.file).timeouts.boot_ms / 1000
 
@@ -36,7 +36,7 @@ def test_the_schedule_outlasts_any_error_and_follows_new_timeouts(tmp_path: Path
 @pytest.mark.parametrize(("has_companions", "code"), [(True, 0), (False, 3)])
 def test_a_round_fails_if_the_front_does(tmp_path: Path, monkeypatch, has_companions: bool, code: int) -> None:
     cell = Hosts(tmp_path)
-    cell.file.write_text(cell.text.replace("[recovery]", '[recovery]\nhost_command = ["true"]'))
+    cell.file.write_text(cell.text + '[recovery]\nhost_command = ["true"]\n')
     monkeypatch.setattr(host_recovery, "renew_host", lambda *_: (Turn(0, "a", 0, b"key"), has_companions))
     result = CliRunner().invoke(spare, ["recover", "-c", str(cell.file), "--hosts", "--server", "0", "--yes"])
     assert result.exit_code == code, result.output

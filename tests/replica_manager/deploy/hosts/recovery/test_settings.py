@@ -30,7 +30,7 @@ def cell(tmp_path: Path) -> Hosts:
 
 
 def with_keys(cell: Hosts, *lines: str) -> str:
-    return cell.text.replace("[recovery]", "\n".join(("[recovery]", *lines)))
+    return "\n".join((cell.text, "[recovery]", *lines, ""))
 
 
 def test_the_keys_need_each_other_and_untrusted_hosts(cell: Hosts) -> None:
