@@ -23,13 +23,14 @@ from typing import NamedTuple
 import pytest
 
 from replica_manager.config.paths import CellPaths
+from tests.docs.pages import ROOT
 from tests.needs import need
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
 from tests.replica_manager.server.single_server import make_config
-from tests.upgrade.python_names import PACKAGES, ROOT
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
+PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter")
 TIMEOUT_S = 120.0
 TOLERANCE = 0.1
 """The share by which a figure in the threat model may differ from the measured one."""

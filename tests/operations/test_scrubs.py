@@ -38,7 +38,7 @@ def test_a_replica_that_cannot_check_its_disk_is_compared_and_replaced_without_a
     cell.wait("a scrub on every server", lambda: all(cell.ask(one)["last_scrub_s"] for one in cell.servers))
     view = look(cell.config)
     last_s = min(one.last_scrub_s for one in view.answers.values())
-    assert upkeep_of(view, last_s + 5).lines[0] == "last scrub: 5 s ago  last recovery: never, not scheduled"
+    assert upkeep_of(view, last_s + 5).lines[0] == "last scrub: 5 s ago  last recovery: never"
     assert upkeep_of(view, last_s + DAY_S).scrub.is_overdue
     assert UNSUPPORTED in cell.json("status")["upkeep"]["not_covered"][0]
 

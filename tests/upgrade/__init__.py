@@ -13,7 +13,7 @@ four, version 3 the first six, version 4 the first seven, and version 5 the firs
 - `program.tar.xz`: a mixed cell serves during a rolling upgrade;
 - `messages.xz`, `orders.xz`: encodings and state digests are unchanged;
 - `stored.tar.xz`: a stopped cell, state file, recording and approval still open;
-- `interface.xz`: no name, flag, key, route, event or metric is gone;
+- `interface.xz`: no key of the JSON output is gone;
 - `byzantine.tar.xz`: stopped cells of `pbft` and `rebft` still open, with their keys, memberships and backups;
 - `stores.tar.xz`: the journals and backups of each store load whole;
 - `postgresql.tar.xz`, `outbox.tar.xz`, `repository.tar.xz`: a database, waiting mail and archived updates survive;
@@ -21,7 +21,8 @@ four, version 3 the first six, version 4 the first seven, and version 5 the firs
 - `pair-MODE.tar.xz`: a standby catches up, and takes over with every write;
 - `container.tar.xz`: a container image's cell keeps its data, with the release's image and with a rebuilt one;
 - `daemon.tar.xz`, `tpm-MODE.tar.xz`, `fabric.tar.xz`: a daemon, a cell with TPMs and a chain of blocks continue;
-- `redo.tar.xz`: a record store that was killed has the rows of its redo file.
+- `redo.tar.xz`: a record store that was killed has the rows of its redo file;
+- `shown.xz`: what the manual of the previous release shows still exists, or has an upgrade step.
 
 The fixtures do not cover the meaning of values, attributes set only in `__init__`, JSON keys that appear only during
 faults or operations, disks of virtual machines, or `pbft` and `rebft` with best-effort determinism.

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from tests.upgrade.json_keys import KeyCollector, image_keys
-from tests.upgrade.python_names import public_names
 from tests.upgrade.recordings import packed, unpack
+from tests.upgrade.shown import shown_interface
 from tests.upgrade.stored_byzantine import make_byzantine
 from tests.upgrade.stored_container import make_container
 from tests.upgrade.stored_daemon import make_daemon
@@ -23,7 +23,6 @@ from tests.upgrade.stored_records import make_record_stores
 from tests.upgrade.stored_services import make_services
 from tests.upgrade.stored_stores import make_stores
 from tests.upgrade.stored_tpms import make_tpm_cells
-from tests.upgrade.vocabulary import required_inputs, vocabulary
 
 RUNS = 3
 """A key is pinned if every run shows it."""
@@ -46,10 +45,9 @@ def record_release(directory: Path) -> None:
 
 
 def record_interface(directory: Path) -> None:
-    """Write `interface.xz`, with the help of the stored cell."""
-    archive = directory / "stored.tar.xz"
-    interface = {"python": public_names(), "words": vocabulary(), "required": required_inputs(), **_keys(archive)}
-    (directory / "interface.xz").write_bytes(packed(msgspec.msgpack.encode(interface)))
+    """Write `shown.xz`, and `interface.xz` with the help of the stored cell."""
+    (directory / "shown.xz").write_bytes(packed(msgspec.msgpack.encode(shown_interface())))
+    (directory / "interface.xz").write_bytes(packed(msgspec.msgpack.encode(_keys(directory / "stored.tar.xz"))))
 
 
 def _keys(archive: Path) -> dict[str, Any]:

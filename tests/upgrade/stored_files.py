@@ -28,9 +28,9 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import read_checkpoint
+from tests.docs.pages import ROOT
 from tests.operations.live_cell import LiveCell, SteadyClient
 from tests.replica_manager.cli.approval_desk import FILE, Desk
-from tests.upgrade.python_names import ROOT
 from tests.upgrade.recordings import archive_of
 
 CONFIGURATION = """\

@@ -8,7 +8,7 @@ import sysconfig
 import pytest
 
 from exec_wrapper.protocol import image_interface
-from tests.upgrade.python_names import ROOT
+from tests.docs.pages import ROOT
 from tests.upgrade.recordings import RELEASES
 
 pytestmark = pytest.mark.slow

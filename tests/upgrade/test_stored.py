@@ -35,6 +35,8 @@ from tests.upgrade.stored_files import (
     wait_for_the_operator,
 )
 
+REMOVED_KEYS = {"GET /metrics: spare_log_write_ms_p50_total"}
+"""These have an upgrade step."""
 all_releases = pytest.mark.parametrize("version", RELEASES)
 older_releases_long = pytest.mark.parametrize("version", sample(RELEASES, keep=RELEASES[-1:]))
 
@@ -69,7 +71,7 @@ def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
 
     collector, recorded = KeyCollector(cell), content(version, "interface")
     collector.collect()  # `history --verify` is among its commands: the stored audit logs go on intact
-    assert sorted(set(recorded["cell keys"]) - collector.keys) == []
+    assert sorted(set(recorded["cell keys"]) - collector.keys - REMOVED_KEYS) == []
     for kind, keys in collector.event_keys.items():
         assert set(recorded["event keys"].get(kind, ())) <= set.union(*keys), f"the data of the event {kind}"
 

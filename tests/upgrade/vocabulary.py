@@ -18,16 +18,14 @@ from replica_manager.protocol.status import Status
 from replica_manager.records.events import catalog
 from replica_manager.records.events.alarms import ALARM_KINDS
 from replica_manager.server.control.metrics import new_registry, render
-from tests.docs.pages import sections
+from tests.docs.pages import ROOT, sections
 from tests.replica_manager.server.control.sample_status import STATUS
-from tests.upgrade.python_names import ROOT
 
 
 @functools.cache
 def vocabulary() -> dict[str, list[str]]:
     """Return the sorted words of each kind."""
     texts = {node.value for node in _nodes("replica_manager", "exec_wrapper") if isinstance(node, ast.Constant)}
-    context = click.Context(spare)
     words = {
         "commands": _commands(spare, "spare"),
         "exit codes": (f"{code.name} {code.value}" for code in ExitCode),
@@ -40,8 +38,6 @@ def vocabulary() -> dict[str, list[str]]:
         "events": texts & catalog.EVENT_KINDS,
         "alarms": ALARM_KINDS,
         "metrics": metric_names(render(new_registry(lambda: Status.parse(STATUS))).decode()),
-        # The recording took the table of commands for a report; some of its keys are entry points.
-        "report keys": (*_dictionary_keys("benchmarks", "replica_manager/cli"), *spare.list_commands(context)),
     }
     return {kind: sorted(set(found)) for kind, found in words.items()}
 
@@ -104,14 +100,6 @@ def _api() -> Iterator[str]:
             yield from (f"{method} {path} {parameter['name']}" for parameter in route.get("parameters", ()))
     for name, document in description["components"]["schemas"].items():
         yield from (f"{name}.{key}" for key in document.get("properties", ()))
-
-
-def _dictionary_keys(*directories: str) -> Iterator[str]:
-    """Benchmarks run for minutes, so the keys of their reports are read from the source."""
-    for node in _nodes(*directories):
-        for key in node.keys if isinstance(node, ast.Dict) else ():
-            if isinstance(key, ast.Constant) and re.fullmatch("[a-z][a-z0-9_]*", str(key.value)):
-                yield key.value
 
 
 def _nodes(*directories: str) -> Iterator[ast.AST]:

@@ -43,7 +43,7 @@ def test_the_applied_settings_have_the_key_that_release_0_5_0_reads(tmp_path: Pa
 def test_a_removed_key_gets_its_upgrade_step(tmp_path: Path) -> None:
     finding = only_finding(write(tmp_path, "speak_at_most = 2"))
     assert (finding.severity, finding.line) == ("error", FIRST_LINE)
-    assert finding.hint == "rename it to `max_protocol_version`"
+    assert finding.suggestion == "rename it to `max_protocol_version`"
 
 
 @pytest.mark.parametrize(("value", "words"), [("99", "expected an integer"), ("1", "needs protocol version")])
