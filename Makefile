@@ -15,7 +15,7 @@ IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb rubis-mariadb+treacherous 
   rubis-postgres fabric-orderer wordpress mediawiki django django-jobs redmine git webdav node soul \
   tests/vm/probe_site tests/vm/unruly_site tests/vm/apache_dav
 
-.PHONY: help setup setup-demo lock compile images deb demo test test-long test-release check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup setup-demo lock compile images deb demo test test-long test-release check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery chaos power-loss recovery clean
 
 help:  ## List these targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -86,7 +86,7 @@ fuzz: compile  ## Fuzz each parser with 1,000,000 inputs and each live port with
 mutants: setup  ## Run mutation tests on the cores (up to two hours, resumable); results in var/mutants
 	$(PYTHON_BIN)/python -m tests.mutation
 
-bench: compile  ## Reproduce the evaluation of the thesis (20 minutes, resumable); report in var/bench/quick
+bench: compile  ## Compare the cost of a cell with that of the baselines (20 minutes, resumable); report in var/bench/quick
 	$(PYTHON_BIN)/spare bench run --profile quick
 
 bench-null: compile  ## Measure the cost of replication alone; report in var/bench/null
@@ -100,9 +100,6 @@ recovery: bench-recovery  ## Same as bench-recovery
 bench-recovery: compile  ## Measure the effect of proactive recoveries on clients (resumable); report in var/bench/recovery
 	$(PYTHON_BIN)/spare bench recovery
 
-bench-agreement: setup  ## Compare the agreement stage with etcd and PySyncObj (30 minutes, resumable); report in var/bench/agreement
-	$(PYTHON_BIN)/spare bench agreement
-
 SCHEDULES ?= standard pairs
 chaos: compile  ## Inject faults under load (resumable): make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
 	for schedule in $(SCHEDULES); do $(PYTHON_BIN)/spare chaos $$schedule --skip-passed --directory var/chaos/$$schedule || exit 1; done
@@ -110,9 +107,6 @@ chaos: compile  ## Inject faults under load (resumable): make chaos SCHEDULES="q
 DRIVER ?= libvirt
 power-loss: compile  ## Test power cuts of whole cells: make power-loss DRIVER=subprocess; report in var/power-loss
 	$(PYTHON_BIN)/python -m tests.power_loss --driver $(DRIVER)
-
-replay: setup  ## Record 5,000 requests on virtual machines and replay them on a fresh one; report in var/replay
-	$(PYTHON_BIN)/python -m benchmarks.machine_replay
 
 clean:  ## Delete var and the caches; does not stop running cells
 	rm -rf var dist replica_manager/_compiled .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -1,7 +1,8 @@
 """Compares the CPU time and disk writes of a request with those in another checkout, such as that of a release.
 
-Each checkout creates, builds and starts its own cell of containers, with the commands that a user would run. The
-clients and the meter are those of this checkout. The figures cover the whole cell and its proxy.
+Each checkout creates, builds and starts its own cell of containers, with the commands that a user would run. It uses
+the interpreter in its own `.venv`. The clients and the meter are those of this checkout. The figures cover the whole
+cell and its proxy.
 """
 
 import argparse
@@ -10,10 +11,11 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -22,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import tomlkit
 
 from benchmarks.harness.cell import MeasuredCell, directory_mark
-from benchmarks.harness.environment import PROJECT, checkout_of, children_with, commit, environment, machine_after
+from benchmarks.harness.environment import PROJECT, children_with, commit, environment, machine_after
 from benchmarks.harness.figure import Figure, at_most, bursty_figure_of, compared_figures, figure_lines
 from benchmarks.harness.load.process import FRAMED, RUBIS, LoadProcess, load_command
 from benchmarks.harness.load.results import LoadFailed
@@ -50,32 +52,32 @@ from replica_manager.system.directories import data_directory
 _BLOCK_BYTES: Final = 4096
 _FILE_BLOCKS: Final = 256
 _CHECKPOINT_S: Final = 900
+_CPU_GOAL: Final = at_most(1.03)
+"""The target for the ratio to the previous release."""
 
 
 class Load(NamedTuple):
-    """One value of `--load`. The limits are for the ratios to release 0.4.0."""
+    """One value of `--load`."""
 
     service: str
     operation: str
     clients: int
-    cpu_max: float
-    disk_max: float | None = None
     mode: str = "spare"
 
 
 LOADS: Final = {
-    "getattr-1": Load("nfs", "getattr", 1, 0.8),
-    "getattr-8": Load("nfs", "getattr", 8, 0.55),
-    "write-1": Load("nfs", "write", 1, 0.9, 0.4),
-    "write-8": Load("nfs", "write", 8, 0.8, 0.4),
-    "select-1": Load("postgresql", "select-only", 1, 0.9),
-    "select-8": Load("postgresql", "select-only", 8, 0.9),
-    "tpcb-8": Load("postgresql", "tpcb-like", 8, 0.93),
-    "rubis-16": Load("rubis-mariadb", "bidding", 16, 1.03),
-    "wordpress-8": Load("wordpress", "10% writes", 8, 1.03),
-    "key-value-1": Load("key-value", "write", 1, 1.03),
-    "pbft-1": Load("key-value", "write", 1, 1.03, mode="pbft"),
-    "pbft-64": Load("key-value", "write", 64, 1.03, mode="pbft"),
+    "getattr-1": Load("nfs", "getattr", 1),
+    "getattr-8": Load("nfs", "getattr", 8),
+    "write-1": Load("nfs", "write", 1),
+    "write-8": Load("nfs", "write", 8),
+    "select-1": Load("postgresql", "select-only", 1),
+    "select-8": Load("postgresql", "select-only", 8),
+    "tpcb-8": Load("postgresql", "tpcb-like", 8),
+    "rubis-16": Load("rubis-mariadb", "bidding", 16),
+    "wordpress-8": Load("wordpress", "10% writes", 8),
+    "key-value-1": Load("key-value", "write", 1),
+    "pbft-1": Load("key-value", "write", 1, mode="pbft"),
+    "pbft-64": Load("key-value", "write", 64, mode="pbft"),
 }
 
 Work = Callable[[Load, float], int]
@@ -166,12 +168,24 @@ def _spare(*arguments: str) -> None:
         raise LoadFailed(f"spare {' '.join(arguments)} has failed: {done.stderr.strip()[-2000:]}")
 
 
+@contextmanager
+def _starting_code_of(checkout: Path) -> Iterator[None]:
+    """Let the Python programs that start in the block use the code and the interpreter of a checkout."""
+    own = sys.executable
+    sys.executable = str(checkout / ".venv/bin/python")
+    try:
+        with children_with("PYTHONPATH", str(checkout)):
+            yield
+    finally:
+        sys.executable = own
+
+
 def _side(stack: ExitStack, one: Load, checkout: Path, directory: Path, images: Path, real_clock: bool) -> Side:
     file, service = directory / CELL_FILE, one.service
     if file.exists():  # of a killed run
         MeasuredCell(load(file)).down(purge=True)
     shutil.rmtree(directory, ignore_errors=True)
-    with children_with("PYTHONPATH", str(checkout)):
+    with _starting_code_of(checkout):
         _spare("init", str(directory), f"--service={service}", f"--mode={one.mode}", "--driver=lxc")
         document: Any = tomlkit.parse(file.read_text())
         document["cell"]["name"] = f"pair-{directory_mark(directory)}"
@@ -211,26 +225,27 @@ def _session(sides: Mapping[str, Side], session_s: float, number: int, name: str
     log_line(f"round {number + 1}: {name}, {system}: {count} requests; CPU ms: {cpu_ms}")
     disk_kib = {role: sum(use.write_bytes for use in uses) / 1024 / count for role, uses in by_role.items()}
     sums = {"cpu_ms": sum(cpu_ms.values()), "disk_kib": sum(disk_kib.values())}
+    sums["server_mib"] = max(use.memory_bytes for use in by_role["server"]) / 2**20
     return {"requests": count, **sums, "cpu_ms_by_role": cpu_ms, "disk_kib_by_role": disk_kib}
 
 
 def checkout_figures(samples: list[tuple[str, str, dict[str, Any]]]) -> Iterator[Figure]:
-    """Yield each load's CPU time on both sides, and its ratios. A sample comes with its load and its side."""
+    """Yield each load's costs on both sides, and their ratios. A sample comes with its load and its side."""
     for name, group in grouped(samples, lambda row: row[0]).items():
         other, this = ([sample for _, side, sample in group if side == wanted] for wanted in ("other", "this"))
-        cpu_ms = {"other": [one["cpu_ms"] for one in other], "this": [one["cpu_ms"] for one in this]}
-        yield from compared_figures(f"{name}: CPU per request, ms", cpu_ms, at_most(LOADS[name].cpu_max))
-        if disk_max := LOADS[name].disk_max:
-            pairs = [(new["disk_kib"], old["disk_kib"]) for new, old in zip(this, other, strict=True)]
-            yield from bursty_figure_of(f"{name}: disk writes per request, this / other", pairs, at_most(disk_max))
+        for key, words, goal in (("cpu_ms", "CPU per request, ms", _CPU_GOAL), ("server_mib", "a server's MiB", None)):
+            values = {"other": [one[key] for one in other], "this": [one[key] for one in this]}
+            yield from compared_figures(f"{name}: {words}", values, goal)
+        pairs = [(new["disk_kib"], old["disk_kib"]) for new, old in zip(this, other, strict=True)]
+        yield from bursty_figure_of(f"{name}: disk writes per request, this / other", pairs)
 
 
 def main() -> None:
     """Print the table of figures, and write the report."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.checkouts", description=__doc__)
-    parser.add_argument("checkout", help="the other checkout; run `make compile` in both")
+    parser.add_argument("checkout", type=Path, help="the other checkout; run `make compile` in both")
     parser.add_argument("--load", action="append", choices=LOADS, help="repeatable; default: all")
-    parser.add_argument("--real-clock", action="store_true", help="omit settle_s, which release 0.4.0 lacks")
+    parser.add_argument("--real-clock", action="store_true", help="omit settle_s")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--session-s", type=float, default=3.0)
     parser.add_argument("--directory", type=Path, default=data_directory() / "bench/checkouts")
@@ -238,10 +253,11 @@ def main() -> None:
     options = parser.parse_args()
     if options.rounds < 1 or not options.session_s > 0 or os.geteuid():
         parser.error("this benchmark needs root, and positive values for --rounds and --session-s")
-    try:
-        checkouts = {"other": checkout_of(f"other@{options.checkout}"), "this": PROJECT}
-    except ValueError as error:
-        parser.error(str(error))
+    checkouts = {"other": options.checkout.resolve(), "this": PROJECT}
+    for checkout in checkouts.values():
+        # Python would silently import the installed code instead, and the benchmark would compare that with itself.
+        if not all((checkout / name).is_file() for name in ("replica_manager/__init__.py", ".venv/bin/python")):
+            parser.error(f"{checkout} is not a checkout of this project with a .venv")
     directory, other = options.directory.absolute(), commit(checkouts["other"])
     document, samples = {**environment(), "other_commit": other, "settings": vars(options)}, []
     with measuring_in(directory):

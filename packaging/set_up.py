@@ -42,7 +42,7 @@ TESTS = (
     *("mariadb-server", "postgresql", "nginx-light", "lighttpd"),  # the case study
     "libnginx-mod-http-js",  # applies .htaccess files for [php]
     *("redis-server", "python3-redis"),  # the store of [redis], and a client of it
-    "etcd-server",  # what `spare bench agreement` compares with
+    "etcd-server",  # what `spare bench etcd` compares with
     "chromium",
     *("ansible-core", "openssh-client", "haproxy", "keepalived", "lego", "pebble"),  # deployment
     *("dpkg-dev", "patchelf", "lintian", "systemd"),  # build and check the Debian package

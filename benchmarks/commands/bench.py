@@ -1,7 +1,6 @@
 """`spare bench`: the benchmarks. Each one writes a report to a directory of its own."""
 
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -26,19 +25,16 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
 from replica_manager.cli.output import console, print_json, progress, table
 from replica_manager.system.directories import data_directory
 lazy from benchmarks.byzantine.settings import ByzantineSettings
+lazy from benchmarks.etcd.run import EtcdSettings, run_etcd_benchmark
 lazy from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
 lazy from benchmarks.evaluation.run import Evaluation, RunSettings, native_driver
 lazy from benchmarks.faults.throughput import ThroughputSettings
-lazy from benchmarks.harness.figure import figure_lines, report_table
-lazy from benchmarks.harness.report import write_report
+lazy from benchmarks.harness.figure import report_table
 lazy from benchmarks.lanes.run import LanesSettings, run_lanes_benchmark
 lazy from benchmarks.recovery.fresh_machine import FreshMachineSettings
-lazy from benchmarks.recovery.large_state import GrowthSettings, StateSettings
+lazy from benchmarks.recovery.large_state import GrowthSettings
 lazy from benchmarks.recovery.restarts import RestartSettings
-lazy from benchmarks.recovery.session import DataSetSettings, SessionSettings
-lazy from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
-lazy from benchmarks.replicated_logs.plan import Sample
-lazy from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, etcd_figures, table_rows
+lazy from benchmarks.recovery.session import SessionSettings
 lazy from benchmarks.sites.in_cell import CellSettings, run_in_cell
 lazy from benchmarks.sites.outside_costs import run_outside
 lazy from benchmarks.sites.overhead import RATIO_MAX, run_overhead
@@ -60,7 +56,7 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-# -- the evaluation, the null service, replicated logs and the profile -----------------------------------------
+# -- the evaluation, the null service and etcd -----------------------------------------------------------------
 
 
 @bench.command("run")
@@ -78,7 +74,7 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
     default="subprocess",
     help="native: virtual machines if KVM works, else containers.",
 )
-@parts_option("load", "scaling", "growth", "updates", "faults", "recovery")
+@parts_option("load", "scaling")
 @choices_option(
     "--mode", "modes", ["alone", "crash", "appbft", "spare"], "Measure only this mode; repeatable.  [default: all]"
 )
@@ -93,7 +89,7 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
 @click.option("--timeline-s", type=click.FloatRange(0, 540), help="Length of the CPU timeline; 0 omits it.")
 @fresh_option
 def run_command(output: str, name: str, directory: Path | None, images: Path, fresh: bool, **choices: Any) -> int:
-    """Reproduce the evaluation of the thesis, with tables and plots.
+    """Compare the cost of a cell with that of the baselines, with tables and plots.
 
     Cells of all modes run side by side and are measured in turn: throughput, latency, CPU time, network bytes, disk
     writes, memory and, where the machine reports it, energy. The profile `quick` takes up to 20 minutes, `full` up to 8
@@ -122,7 +118,6 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
 @directory_option("bench/null")
 @session_option(default_s=2, least_s=0.1)
 @judged_rounds_option
-@click.option("--release/--no-release", default=True, help="Compare with release 0.1.0, which a checkout contains.")
 @click.option("--plain-python", is_flag=True, help="Compare the first cell with one whose servers are not compiled.")
 @number_option(
     "--memory-requests",
@@ -148,7 +143,7 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
     show_default=True,
     help="Cell mode; repeatable. crash and appbft are baselines.",
 )
-def null_command(directory: Path, release: bool, plain_python: bool, output: str, **options: Any) -> None:
+def null_command(directory: Path, plain_python: bool, output: str, **options: Any) -> None:
     """Measure the cost of replication with a service that does no work.
 
     Runs the key-value service in child processes with f = 1 and 128-byte reads and writes. In turn, the same client
@@ -156,108 +151,28 @@ def null_command(directory: Path, release: bool, plain_python: bool, output: str
     """
     from benchmarks.null.run import NullSettings, run_null_benchmark, summary_lines
 
-    settings = NullSettings(
-        directory.absolute(), has_release=release, has_plain_python=plain_python, **_chosen(options)
-    )
+    settings = NullSettings(directory.absolute(), has_plain_python=plain_python, **_chosen(options))
     document = run_null_benchmark(settings, progress())
     show(document, output, summary_lines(document), directory)
-
-
-@bench.command("agreement")
-@output_option
-@directory_option("bench/agreement")
-@choices_option(
-    "--system",
-    "systems",
-    ["spare", "etcd", "pysyncobj"],
-    "Measure only this system; repeatable.  [default: all that are installed]",
-)
-@choices_option(
-    "--durability",
-    "durabilities",
-    ["sync", "none"],
-    "sync: acknowledge when durable on a quorum; none: never sync.  [default: both]",
-)
-@counts_option("--outstanding", "outstanding", 4096, "Requests in flight; repeatable.  [default: 1, 16, 128]")
-@counts_option("--payload-bytes", "payload_bytes", 512 * 1024, "Request size; repeatable.  [default: 64, 1024, 16384]")
-@rounds_option()
-@session_option(default_s=4, least_s=0.5)
-@number_option("--warm-up-s", click.FloatRange(0.1, 60), default=1, help="Warm-up before each.")
-def agreement_command(directory: Path, output: str, **options: Any) -> None:
-    """Compare the agreement stage alone with etcd and PySyncObj.
-
-    Each system runs three members on loopback. Figures have 95 % confidence intervals, and ratios are taken within each
-    round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and PySyncObj is in the
-    extra `agreement-bench`. The defaults take half an hour. The same command resumes an interrupted run.
-    """
-    document = run_log_benchmark(LogSettings(directory.absolute(), **_chosen(options)), progress())
-    _show_logs(document, output, directory)
 
 
 @bench.command("etcd")
 @output_option
 @directory_option("bench/etcd")
-@click.option(
-    "--clients", "outstanding", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True
-)
+@click.option("--clients", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True)
 @number_option("--payload-bytes", click.IntRange(1, 512 * 1024), default=128, help="Value size.")
 @click.option("--shared-connection", is_flag=True, help="Use one connection for all clients, instead of one each.")
 @judged_rounds_option
 @session_option(default_s=2, least_s=0.5)
-def etcd_command(directory: Path, payload_bytes: int, shared_connection: bool, output: str, **options: Any) -> None:
+def etcd_command(directory: Path, output: str, **options: Any) -> None:
     """Compare a whole cell of the key-value service with etcd.
 
     Both run on loopback, tolerate one fault, and sync their logs before they acknowledge a write. Each client writes
     its own key. Needs the Debian package etcd-server. The same command resumes an interrupted run.
     """
-    settings = LogSettings(
-        directory.absolute(),
-        systems=("cell", "etcd"),
-        durabilities=("sync",),
-        payload_bytes=(payload_bytes,),
-        warm_up_s=0.5,
-        shares_connection=shared_connection,
-        **_chosen(options),
-    )
-    document = run_log_benchmark(settings, progress())
-    figures = list(etcd_figures(Sample(**sample) for sample in document["samples"]))
-    document["figures"] = [asdict(figure) for figure in figures]
-    write_report(directory, document)
-    _show_logs(document, output, directory, figure_lines(figures))
 
-
-def _show_logs(document: dict[str, Any], output: str, directory: Path, more: Iterable[str] = ()) -> None:
-    settings = document["settings"]
-    if output != "json":
-        title = f"medians, rounds: {settings['rounds']}; ratios with their 95 % interval"
-        console().print(table(TABLE_COLUMNS, table_rows(document), title=title, right=NUMBER_COLUMNS))
-    notes = [f"{system} {settings['versions'][system]}: {note}" for system, note in document["notes"].items()]
-    for row in document["left_out"]:
-        notes.append(f"left out with durability {row['durability']}: {row['system']}: {row['reason']}")
-    show(document, output, [*notes, *more], directory)
-
-
-@bench.command("profile")
-@output_option
-@directory_option("bench/profile")
-@choice_option("--service", ["key-value", "rubis"], default="key-value")
-@number_option("--clients", click.IntRange(1, 4096), default=64)
-@rounds_option(default=3)
-@session_option(default_s=10, least_s=1)
-@number_option("--rate-hz", click.IntRange(5, 500), default=50, help="Samples per second.")
-@click.option("--ordered", is_flag=True, help="Order reads too, to profile the path that writes take.")
-def profile_command(directory: Path, ordered: bool, output: str, **load: Any) -> None:
-    """Profile the CPU time of a request, with flame graphs.
-
-    py-spy (the extra `profile`) samples a cell of child processes in every other measurement. CPU times come from the
-    measurements in between, and the report states the overhead of sampling. Needs root, or permission to trace
-    processes.
-    """
-    from benchmarks.request_profile.benchmark import ProfileSettings, run_profile, summary_lines
-
-    settings = ProfileSettings(directory.absolute(), orders_reads=ordered, **load)
-    document = run_profile(settings, progress())
-    show(document, output, summary_lines(document), directory, ", flame graphs beside it")
+    document = run_etcd_benchmark(EtcdSettings(directory.absolute(), **_chosen(options)), progress())
+    show(document, output, report_table(document), directory)
 
 
 # -- faults and recoveries -------------------------------------------------------------------------------------
@@ -268,7 +183,7 @@ def profile_command(directory: Path, ordered: bool, output: str, **load: Any) ->
 @directory_option("bench/faults")
 @images_option
 @driver_option()
-@parts_option("wake-up", "latency", "throughput", "outage")
+@parts_option("latency", "throughput", "outage")
 @click.option("--size", "sizes", type=click.IntRange(2, 10_000), multiple=True, help="U_max.  [default: 100, 200, 500]")
 @choices_option(
     "--service",
@@ -283,12 +198,12 @@ def profile_command(directory: Path, ordered: bool, output: str, **load: Any) ->
 def faults_command(directory: Path, images: Path, quick: bool, output: str, **options: Any) -> int:
     """Measure how long clients wait when something fails.
 
-    The parts are: the time to pause and resume a domain; the worst-case latency of fault handling (the passive replica
-    is paused and U_max - 1 updates behind when an active replica lies or is killed); the throughput after an active
-    replica crashes; and the outage when a server is killed, frozen or partitioned. Virtual machines and containers need
-    root; virtual machines take one to two hours. The exit code is 1 if a target is missed.
+    The parts are: the worst-case latency of fault handling (the passive replica is paused and U_max - 1 updates behind
+    when an active replica lies or is killed); the throughput after an active replica crashes; and the outage when a
+    server is killed, frozen or partitioned. Virtual machines and containers need root; virtual machines take one to two
+    hours. The same command resumes an interrupted run. The exit code is 1 if a target is missed.
     """
-    from benchmarks.faults.run import FaultBenchmark, FaultSettings, summary_lines
+    from benchmarks.faults.run import FaultSettings, run_fault_benchmark, summary_lines
 
     options = {name: value for name, value in options.items() if value != ()}
     if quick:
@@ -296,7 +211,7 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
         options["throughput"] = ThroughputSettings(saturation_s=2, before_s=2, after_s=3, rounds=1)
         options["outages"] = ("killed",)
     settings = FaultSettings(directory.absolute(), images.absolute(), **options)
-    document = FaultBenchmark(settings, progress()).run()
+    document = run_fault_benchmark(settings, progress())
     return _conclude(document, summary_lines(document), directory, output)
 
 
@@ -308,17 +223,13 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
 @choices_option(
     "--part",
     "parts",
-    ["load", "large-state", "data-set", "growth", "fresh-machine", "restarts"],
-    "Run only this part; repeatable.  [default: load, large-state]",
+    ["load", "growth", "fresh-machine", "restarts"],
+    "Run only this part; repeatable.  [default: load]",
 )
 @number_option("--recoveries", click.IntRange(2, 1000), default=10, help="Recoveries at half load.")
 @number_option("--interval-s", click.FloatRange(0, 86_400), default=90, help="Minimum time between two recoveries.")
 @number_option("--users", click.IntRange(1, 2000), default=64, help="Emulated RUBiS users.")
 @number_option("--saturation-s", click.FloatRange(1, 3600), default=60, help="Time to measure saturation.")
-@number_option(
-    "--values", click.IntRange(1, 1_000_000), default=65_536, help="Size of the large state, in values of 4 KiB."
-)
-@choice_option("--data-set", ["tiny", "small", "large"], default="small", help="RUBiS data set of the part data-set.")
 @click.option(
     "--cpu-weight-background",
     type=click.FloatRange(0.01, 1),
@@ -346,11 +257,10 @@ def recovery_command(directory: Path, images: Path, fresh: bool, output: str, **
     """Measure the duration of proactive recoveries and their effect on clients.
 
     The part `load` runs lightweight recoveries under the RUBiS bidding mix at half load, and one at saturation.
-    `large-state` recovers a large key-value store. `data-set` runs one lightweight and one resilient recovery with a
-    data set of the thesis, and `growth` recovers a state and one ten times as large under writes, which needs 17 GiB of
-    memory. `restarts` times a cell restart and a server's return with two sizes of a MariaDB database, and needs root.
-    These three always use child processes. Virtual machines and containers need root and take one to two hours. The
-    same command resumes an interrupted run. The exit code is 1 if a target is missed.
+    `growth` recovers a state and one ten times as large under writes, which needs 17 GiB of memory. `restarts` times a
+    cell restart and a server's return with two sizes of a MariaDB database, and needs root. These two always use child
+    processes. Virtual machines and containers need root and take one to two hours. The same command resumes an
+    interrupted run. The exit code is 1 if a target is missed.
 
     `fresh-machine` compares the time to restore a virtual machine with the time to boot it, whatever the driver.
     """
@@ -360,10 +270,8 @@ def recovery_command(directory: Path, images: Path, fresh: bool, output: str, **
         directory.absolute(),
         images.absolute(),
         options["driver"],
-        options["parts"] or PARTS,
+        tuple(dict.fromkeys(options["parts"])) or PARTS,
         SessionSettings(options["recoveries"], options["interval_s"], options["users"], options["saturation_s"]),
-        StateSettings(options["values"]),
-        DataSetSettings(options["data_set"], interval_s=options["interval_s"]),
         options["cpu_weight_background"],
         GrowthSettings(options["state_mib"], min(options["saturation_s"], GrowthSettings.saturation_s)),
         FreshMachineSettings(options["recipe"], options["rounds"]),

@@ -4,10 +4,10 @@ The systems of a stage run at the same time. Each round has one *comparison* per
 to back. Their order changes between comparisons, so that drift of the machine affects them equally.
 """
 
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 
-from benchmarks.evaluation.profile import IMAGES_DATA_SET, LatencySeries, Load, Mode, Profile, ServiceName
+from benchmarks.evaluation.profile import IMAGES_DATA_SET, Load, Mode, Profile, ServiceName
 from benchmarks.evaluation.samples import IDLE_RECOVERY
 from benchmarks.harness.statistics import interleaved
 from replica_manager.protocol.modes import ModeName
@@ -16,16 +16,8 @@ POINT_OVERHEAD_S = 2.0
 """The estimated time for the clients to start and to receive their last replies."""
 STORE_UPDATE_BYTES = 128
 """The update size of each key-value request under the main load. It is about the size of the request."""
-GROWTH_RAMP_S = 0.5
-GROWTH_OVERHEAD_S = 1.0
 RECOVERY_S = 3.0
 """The estimated duration of a recovery of an empty key-value store in child processes."""
-STATE_S_PER_MIB = 0.1
-"""The estimated time to recover one MiB of state. Writing it initially takes as long again."""
-UPDATE_S = 0.03
-"""The estimated time for two bids, one update applied alone, and one applied in a batch."""
-FAULT_S = 5.0
-"""The estimated time for one fault and its repair, with `U_max` = 100."""
 
 
 @dataclass(frozen=True)
@@ -40,16 +32,13 @@ class SystemKey:
     """The number of faults tolerated; 0 for the mode `alone`."""
     batch: int
     """`U_max`, the number of updates per refresh; 0 for modes without passive replicas."""
-    state_bytes: int = 0
-    """The amount of data that is written to the key-value store before the measurement."""
 
     @property
     def key(self) -> str:
         """The name used in journal keys and directory names."""
         data_set = f"-{self.data_set}" if self.data_set else ""
         batch = f"-u{self.batch}" if self.batch else ""
-        state = f"-{self.state_bytes >> 20}mib" if self.state_bytes else ""
-        return f"{self.mode}-{self.service}{data_set}-f{self.f}{batch}{state}"
+        return f"{self.mode}-{self.service}{data_set}-f{self.f}{batch}"
 
 
 @dataclass(frozen=True)
@@ -69,59 +58,10 @@ class LoadWork:
 
 
 @dataclass(frozen=True)
-class GrowthWork:
-    """A session with a fixed request size and update size on one system."""
-
-    system: SystemKey
-    payload_bytes: int
-    update_bytes: int
-    """With 0, requests change nothing and each reply is as long as its request."""
-    clients: int
-    session_s: float
-    round: int
-
-
-@dataclass(frozen=True)
-class StateWork:
-    """One recovery of a system whose key sets the state size."""
-
-    system: SystemKey
-    round: int
-
-
-@dataclass(frozen=True)
-class UpdateWork:
-    """One round that compares executing requests with applying their updates, without a cell."""
-
-    data_set: str
-    batch: int
-    """The number of updates applied at once, like `U_max` in a cell."""
-    batches: int
-    round: int
-
-
-@dataclass(frozen=True)
-class LatencyWork:
-    """A series of faults whose handling time the fault benchmark measures."""
-
-    series: LatencySeries
-
-
-@dataclass(frozen=True)
-class CrashWork:
-    """A measurement of the throughput after an active domain crashes."""
-
-    rounds: int
-
-
-@dataclass(frozen=True)
 class RecoveryWork:
-    """Proactive recoveries under load."""
+    """One recovery of an idle cell."""
 
-    repeat: int
-
-
-Work = LoadWork | GrowthWork | StateWork | UpdateWork | LatencyWork | CrashWork | RecoveryWork
+    system: SystemKey
 
 
 @dataclass(frozen=True)
@@ -130,7 +70,7 @@ class Point:
 
     key: str
     """The key of its sample in the journal."""
-    work: Work
+    work: LoadWork | RecoveryWork
     expected_s: float
     """The estimated duration."""
     comparison: str = ""
@@ -158,7 +98,7 @@ class Stage:
         """
         left = {point.group for point in self.points if point.key not in done}
         points = tuple(point for point in self.points if point.group in left)
-        needed = {point.work.system for point in points if isinstance(point.work, LoadWork | GrowthWork | StateWork)}
+        needed = {point.work.system for point in points}
         return Stage(self.name, tuple(system for system in self.systems if system in needed), points)
 
 
@@ -169,15 +109,6 @@ def plan(profile: Profile) -> Sequence[Stage]:
         stages += [_main_stage(profile, data_set, f) for data_set in data_sets_of(profile) for f in profile.faults]
     if "scaling" in profile.parts:
         stages.append(_scaling_stage(profile))
-    if "growth" in profile.parts and "spare" in profile.modes:
-        stages += [_growth_stage(profile), _state_stage(profile)]
-    # Only the auction site has a database to apply updates to.
-    if "updates" in profile.parts and profile.service == "rubis":
-        stages += [Stage(f"updates-{name}", (), tuple(_update_points(profile, name))) for name in data_sets_of(profile)]
-    if "faults" in profile.parts:
-        stages.append(Stage("faults", (), tuple(_fault_points(profile))))
-    if "recovery" in profile.parts and profile.service == "rubis":
-        stages.append(Stage("recovery", (), tuple(_recovery_points(profile))))
     return stages
 
 
@@ -227,8 +158,8 @@ def _main_stage(profile: Profile, data_set: str, f: int) -> Stage:
         load = loads_of(profile)[-1]
         works.append(LoadWork(spare, load, profile.timeline_s, 0, is_timeline=True, update_bytes=update_bytes))
     points = [_load_point(work, profile.up_ramp_s, name) for work in works]
-    if data_set not in ("", IMAGES_DATA_SET) and spare is not None:  # The part `recovery` has only that data set.
-        points.append(Point(f"{IDLE_RECOVERY}{spare.key}", StateWork(spare, 0), RECOVERY_S))
+    if data_set not in ("", IMAGES_DATA_SET) and spare is not None:  # `spare bench recovery` has that data set.
+        points.append(Point(f"{IDLE_RECOVERY}{spare.key}", RecoveryWork(spare), RECOVERY_S))
     return Stage(name, systems, tuple(points))
 
 
@@ -240,59 +171,7 @@ def _scaling_stage(profile: Profile) -> Stage:
     return Stage("scaling", systems, tuple(_load_point(work, 0.5, "scaling", "scaling/") for work in works))
 
 
-def _growth_stage(profile: Profile) -> Stage:
-    """Return the stage that varies `f`, the request size and the update size, one at a time."""
-    by_f = {f: _key_value(profile, "spare", f) for f in profile.scaling_faults}
-    first = by_f[profile.scaling_faults[0]]
-    shapes = [(system, profile.growth_payload_bytes, 0) for system in by_f.values()]
-    shapes += [(first, size, 0) for size in profile.growth_sizes]
-    shapes += [(first, min(profile.growth_sizes), size) for size in profile.growth_sizes]
-    shapes = list(dict.fromkeys(shapes))
-    points = []
-    for number in range(min(profile.rounds, profile.growth_rounds)):
-        shift = number % len(shapes)
-        for system, payload, update in (*shapes[shift:], *shapes[:shift]):
-            work = GrowthWork(system, payload, update, profile.growth_clients, profile.growth_session_s, number)
-            key = f"growth/{system.key}/request-{payload}-update-{update}/round-{number}"
-            points.append(Point(key, work, GROWTH_RAMP_S + work.session_s + GROWTH_OVERHEAD_S))
-    return Stage("growth", tuple(by_f.values()), tuple(points))
-
-
-def _state_stage(profile: Profile) -> Stage:
-    empty = _key_value(profile, "spare", profile.scaling_faults[0])
-    systems = tuple(replace(empty, state_bytes=mib << 20) for mib in profile.growth_states_mib)
-    points = []
-    for number in range(min(profile.rounds, profile.growth_rounds)):
-        shift = number % len(systems)
-        for system in (*systems[shift:], *systems[:shift]):
-            seconds = RECOVERY_S + (system.state_bytes >> 20) * (STATE_S_PER_MIB if number else 2 * STATE_S_PER_MIB)
-            points.append(Point(f"growth/{system.key}/recovery/round-{number}", StateWork(system, number), seconds))
-    return Stage("growth-state", systems, tuple(points))
-
-
 def _load_point(work: LoadWork, ramp_s: float, stage: str, prefix: str = "") -> Point:
     name = f"{work.load.key}/{'timeline' if work.is_timeline else f'round-{work.round}'}"
     seconds = ramp_s + work.session_s + POINT_OVERHEAD_S
     return Point(f"{prefix}{work.system.key}/{name}", work, seconds, comparison=f"{stage}/{name}")
-
-
-def _update_points(profile: Profile, data_set: str) -> Iterator[Point]:
-    for number in range(profile.rounds):
-        work = UpdateWork(data_set, profile.batches[0], profile.update_batches_per_round, number)
-        yield Point(f"updates/{data_set}/round-{number}", work, 1 + UPDATE_S * work.batch * work.batches)
-
-
-def _fault_points(profile: Profile) -> Iterator[Point]:
-    for series in profile.latency:
-        seconds = series.samples * FAULT_S * (1 + series.updates_max / 500)
-        key = f"faults/latency/{series.passive_mode}-u{series.updates_max}-{series.fault}"
-        yield Point(key, LatencyWork(series), 10 + seconds)
-    if profile.crash_rounds:
-        yield Point("faults/crash", CrashWork(profile.crash_rounds), 20 + 2 * 10.0 * profile.crash_rounds)
-
-
-def _recovery_points(profile: Profile) -> Iterator[Point]:
-    loads_s = 5 * profile.recovery_saturation_s
-    for number in range(profile.recovery_repeats):
-        seconds = 40 + loads_s + (profile.recoveries + 1) * (2 * profile.recovery_interval_s)
-        yield Point(f"recovery/{number}", RecoveryWork(number), seconds)

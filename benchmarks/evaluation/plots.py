@@ -6,16 +6,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.evaluation.figures import fault_document, load_samples, recovery_loads
-from benchmarks.evaluation.growth_figures import (
-    GrowthPoint,
-    StatePoint,
-    cpu_constants,
-    growth_points,
-    state_constants,
-    state_points,
-    value_of,
-)
+from benchmarks.evaluation.figures import load_samples
 from benchmarks.evaluation.load_figures import (
     CPU,
     DOMAIN_WRITES,
@@ -32,11 +23,9 @@ from benchmarks.evaluation.matrix import reference_key
 from benchmarks.evaluation.profile import MODES, Mode, Profile
 from benchmarks.evaluation.samples import LoadSample
 from benchmarks.evaluation.tables import groups
-from benchmarks.faults import plots as fault_plots
 from benchmarks.harness.figure import Figure
 from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
-from benchmarks.harness.statistics import Interval, median_interval
-from benchmarks.recovery import plots as recovery_plots
+from benchmarks.harness.statistics import median_interval
 
 # -- names, colors and layout ----------------------------------------------------------------------------------
 
@@ -61,118 +50,9 @@ def modes_in(samples: Sequence[LoadSample]) -> list[Mode]:
     return [mode for mode in MODES if mode in present]
 
 
-# -- the growth of costs, with formulas as lines and measurements as points ------------------------------------
-
-MIB = 1 << 20
-COMPUTED, FITTED, MEASURED = "#cc6677", "#4477aa", "#117733"
-STYLES: Mapping[str, Mapping[str, Any]] = {
-    "computed": {"color": COMPUTED, "lw": 1.2, "label": "formula, computed"},
-    "bound": {"color": COMPUTED, "lw": 1.2, "ls": "--", "label": "formula, upper bound"},
-    "fitted": {"color": FITTED, "lw": 1.2, "label": "formula, constants fitted"},
-}
-POINTS = {"color": MEASURED, "marker": "o", "ms": 4, "ls": "", "label": "measured"}
-HEADROOM = 1.05
-"""Extends the y axis, so that its upper edge does not clip the points of a constant cost."""
-LOG = {"log": {"xscale": "log"}, "both": {"xscale": "log", "yscale": "log"}, "": {}}
-
-
-def draw_growth(samples: Mapping[str, Any], file: Path) -> None:
-    """Write the plot. Each row is a kind of cost, and each column is the parameter that varies."""
-    points, states = growth_points(samples), state_points(samples)
-    figure, panels = pyplot().subplots(4, 4, figsize=(14, 11.5), layout="constrained")
-    for column, (title, scale, chosen, place) in enumerate(_series(points)):
-        _draw_requests([row[column] for row in panels], title, scale, chosen, place, cpu_constants(points))
-    _draw_states([row[3] for row in panels], states)
-    shown: dict[str, Any] = {}
-    for axes in panels.flat:
-        handles, labels = axes.get_legend_handles_labels()
-        shown |= dict(zip(labels, handles, strict=True))
-    figure.legend(shown.values(), shown.keys(), loc="outside lower center", ncols=len(shown))
-    save_figure(figure, file, dots_per_inch=PRINT_DOTS_PER_INCH)
-
-
-Series = tuple[str, str, Sequence[GrowthPoint], Callable[[GrowthPoint], float]]
-
-
-def _series(points: Sequence[GrowthPoint]) -> list[Series]:
-    """Return, for each column, its title, its scale, its points, and a function that gives a point's x value."""
-    first = min((point.f for point in points), default=1)
-    # The request size that stays fixed while `f` varies.
-    shared = {point.payload_bytes for point in points if point.f != first}
-    plain = [point for point in points if not point.update_bytes]
-    by_f = [point for point in plain if not shared or point.payload_bytes in shared]
-    by_size = [point for point in plain if point.f == first]
-    by_update = [point for point in points if point.update_bytes]
-    size = f"{min(shared, default=0)} B"
-    return [
-        (f"faults tolerated, f (requests and replies of {size})", "", by_f, lambda point: point.f),
-        (f"bytes of a request and of its reply (f = {first})", "both", by_size, lambda point: point.payload_bytes),
-        (f"bytes of an update (f = {first})", "log", by_update, lambda point: point.update_bytes),
-    ]
-
-
-def _draw_requests(
-    panels: Sequence[Axes],
-    title: str,
-    scale: str,
-    points: Sequence[GrowthPoint],
-    place: Callable[[GrowthPoint], float],
-    constants: Sequence[float],
-) -> None:
-    def fitted_cpu_us(point: GrowthPoint) -> float:
-        return value_of(constants, point.cpu_terms) if constants else point.cpu_us
-
-    rows: tuple[tuple[str, str, Callable[[GrowthPoint], float], Callable[[GrowthPoint], float]], ...] = (
-        ("CPU of managers per request [µs]", "fitted", lambda p: p.cpu_us, fitted_cpu_us),
-        ("private network per request [B]", "computed", lambda p: p.network, lambda p: p.network_computed),
-        ("log per request, all servers [B]", "computed", lambda p: p.log, lambda p: p.log_computed),
-        ("syncs per request, all servers", "bound", lambda p: p.syncs, lambda p: p.syncs_bound),
-    )
-    if not points:
-        for axes in panels:
-            axes.set_axis_off()
-        return
-    x = [place(point) for point in points]
-    for axes, (label, kind, measured, formula) in zip(panels, rows, strict=True):
-        axes.plot(x, [formula(point) for point in points], **STYLES[kind])
-        axes.plot(x, [measured(point) for point in points], **POINTS)
-        # Byte counts grow by orders of magnitude with the request size, so only they get a logarithmic y axis.
-        axes.set(ylabel=label, **LOG["log" if scale == "both" and kind != "computed" else scale])
-        if axes.get_yscale() == "linear":
-            axes.set(ylim=(0, HEADROOM * axes.get_ylim()[1]))
-        if not scale:
-            axes.set_xticks(sorted(set(x)))
-    panels[-1].set(xlabel=title)
-
-
-def _draw_states(panels: Sequence[Axes], states: Sequence[StatePoint]) -> None:
-    rows: tuple[tuple[str, str, Callable[[StatePoint], float]], ...] = (
-        ("CPU of managers in a recovery [s]", "fitted", lambda point: point.cpu_s),
-        ("private network per recovery [KiB]", "bound", lambda point: point.network / KIB),
-        ("duration of a recovery [s]", "fitted", lambda point: point.duration_s),
-    )
-    x = [point.state_bytes / MIB for point in states]
-    for axes, (label, kind, measure) in zip(panels, rows, strict=False):
-        if kind == "bound":
-            formula = [point.network_bound / KIB for point in states]
-        else:
-            constants = state_constants(states, measure)
-            formula = [value_of(constants, point.terms) for point in states] if constants else []
-        if formula:
-            axes.plot(x, formula, **STYLES[kind])
-        axes.plot(x, [measure(point) for point in states], **POINTS)
-        axes.set(ylabel=label, ylim=(0, None))
-    panels[len(rows) - 1].set(xlabel="state size [MiB] (lightweight recovery)")
-    panels[-1].set_axis_off()
-
-
 # -- all plots -------------------------------------------------------------------------------------------------
 
-PLOT_NAMES = (
-    "throughput-clients", "update-cost", "cpu-time", "footprint-servers", "footprint-cell", "scaling", "growth",
-    "latency", "throughput", "recoveries", "recovery", "saturated",
-)  # fmt: skip
-"""All plots that `plot_all` can write, including those that it delegates to other benchmarks."""
+PLOT_NAMES = ("throughput-clients", "cpu-time", "footprint-servers", "footprint-cell", "scaling")
 STYLE: dict[Any, Any] = {
     "font.family": "serif",
     "font.size": 9,
@@ -198,15 +78,12 @@ def plot_all(profile: Profile, samples: Mapping[str, Any], directory: Path) -> l
     keys = {reference_key(profile, mode).key for mode in profile.modes}
     loads = [sample for sample in every if sample.system in keys and not sample.is_timeline]
     timeline = next((sample for sample in every if sample.is_timeline), None)
-    updates = [sample for key, sample in samples.items() if key.startswith("updates/")]
     drawn: tuple[tuple[str, Any, Callable[[Any, Path], None]], ...] = (
         ("throughput-clients", loads, _throughput),
-        ("update-cost", updates, _update_cost),
         ("cpu-time", timeline, _cpu_time),
         ("footprint-servers", loads, draw_servers),
         ("footprint-cell", relative_footprints(loads), draw_cell),
         ("scaling", scaling_samples(samples), _scaling),
-        ("growth", growth_points(samples) or state_points(samples), lambda _, file: draw_growth(samples, file)),
     )
     files = []
     with pyplot().rc_context(STYLE):
@@ -214,9 +91,6 @@ def plot_all(profile: Profile, samples: Mapping[str, Any], directory: Path) -> l
             if found:
                 draw(found, directory / f"{name}.png")
                 files.append(directory / f"{name}.png")
-        files += fault_plots.plot_report(fault_document(samples), directory)
-        for load in recovery_loads(samples)[:1]:
-            files += recovery_plots.plot_report({"load": load}, directory)
     return files
 
 
@@ -236,14 +110,13 @@ def _mode_lines(
             axes.errorbar(x, [row.value for row in rows], yerr=errors, capsize=2, lw=1.2, ms=4, **style)
 
 
-def _median_bars(axes: Axes, bars: Sequence[tuple[str, Sequence[float], str]], width: float) -> list[Interval]:
-    """Draw the median of each `(label, values, color)` with its confidence interval, and return the intervals."""
+def _median_bars(axes: Axes, bars: Sequence[tuple[str, Sequence[float], str]], width: float) -> None:
+    """Draw the median of each `(label, values, color)` with its confidence interval."""
     rows = [median_interval(values) for _, values, _ in bars]
     for number, (row, (_, _, color)) in enumerate(zip(rows, bars, strict=True)):
         axes.bar(number, row.value, width, yerr=([row.value - row.low], [row.high - row.value]), capsize=2, color=color)
     axes.set_xticks(range(len(bars)), [label for label, _, _ in bars])
     axes.grid(visible=False, axis="x")
-    return rows
 
 
 # -- throughput ------------------------------------------------------------------------------------------------
@@ -266,25 +139,6 @@ def _throughput(samples: Sequence[LoadSample], file: Path) -> None:
         _median_bars(full, [(NAMES[mode].split()[-1], rates[mode], COLORS[mode]) for mode in rates], 0.65)
         most = max((sample.clients for sample in saturated), default=0)
         full.set(ylabel="throughput [requests/s]", xlabel=f"{most} clients without think time")
-
-
-# -- requests and updates --------------------------------------------------------------------------------------
-
-
-def _update_cost(rounds: Sequence[Mapping[str, float]], file: Path) -> None:
-    """Plot the time to execute a request and to apply its update. Source: SPARE §4.11.3, figure 4.18."""
-    size = int(rounds[0]["batch"])
-    bars = (
-        ("request\nexecuted", "request_ms", "#4477aa"),
-        ("update applied\nalone", "single_update_ms", "#88ccee"),
-        (f"update applied\nin a batch of {size}", "batch_update_ms", "#117733"),
-    )
-    with panels(file, 1, 4.2) as (axes,):
-        rows = _median_bars(axes, [(label, [row[key] for row in rounds], color) for label, key, color in bars], 0.6)
-        for number, row in enumerate(rows):
-            axes.annotate(f"{row.value:.3g} ms", (number, row.high), (0, 3), textcoords="offset points", ha="center")
-        axes.set(ylabel="time per request or update [ms]")
-        axes.margins(y=0.15)
 
 
 # -- CPU over time ---------------------------------------------------------------------------------------------

@@ -10,12 +10,10 @@ Mode = Literal["alone", "crash", "appbft", "spare"]
 MODES: Final[tuple[Mode, ...]] = ("alone", "crash", "appbft", "spare")
 """`alone` is the unreplicated service: one instance of the processes that a domain runs."""
 ServiceName = Literal["rubis", "key-value"]
-PassiveMode = Literal["suspended", "running"]
-FaultKind = Literal["lie", "kill"]
-Part = Literal["load", "scaling", "growth", "updates", "faults", "recovery"]
+Part = Literal["load", "scaling"]
 IMAGES_DATA_SET: Final = "tiny"
 """The data set in the images of virtual machines and containers."""
-PARTS: Final[tuple[Part, ...]] = ("load", "scaling", "growth", "updates", "faults", "recovery")
+PARTS: Final[tuple[Part, ...]] = ("load", "scaling")
 
 
 @dataclass(frozen=True)
@@ -35,16 +33,6 @@ class Load:
     def key(self) -> str:
         """The name used in journal keys."""
         return f"{self.clients}-{'saturated' if self.is_saturating else f'think-{self.think_time_scale:g}'}"
-
-
-@dataclass(frozen=True)
-class LatencySeries:
-    """The settings of one series of faults in the fault benchmark."""
-
-    passive_mode: PassiveMode
-    updates_max: int
-    samples: int
-    fault: FaultKind = "lie"
 
 
 @dataclass(frozen=True)
@@ -74,37 +62,6 @@ class Profile:
     scaling_rounds: int = 2
     """Few rounds suffice, because these figures have no target."""
     scaling_session_s: float = 1.0
-    growth_sizes: tuple[int, ...] = (64, 1024, 8192, 32_768)
-    """The request (and reply) sizes and the update sizes, in bytes. The values of `f` come from `scaling_faults`."""
-    growth_payload_bytes: int = 1024
-    """The size of requests and replies while `f` varies."""
-    growth_states_mib: tuple[int, ...] = (4, 16, 64)
-    """The state sizes for which a recovery is measured."""
-    growth_clients: int = 16
-    growth_rounds: int = 2
-    """Few rounds suffice, because the comparisons with formulas have no target."""
-    growth_session_s: float = 1.0
-    update_batches_per_round: int = 1
-    """Each batch has `batches[0]` updates. The same total number of updates is also applied one by one."""
-    latency: tuple[LatencySeries, ...] = (
-        LatencySeries("suspended", 100, 7),
-        LatencySeries("running", 100, 7),
-        LatencySeries("suspended", 500, 2),
-    )
-    crash_rounds: int = 7
-    recovery_repeats: int = 1
-    recoveries: int = 3
-    """The number of recoveries per repeat."""
-    recovery_interval_s: float = 5.0
-    recovery_users: int = 16
-    recovery_saturation_s: float = 4.0
-    recovers_at_saturation: bool = False
-    """Whether to also recover under saturating load. This takes minutes, and adds only a plot and failure counts."""
-
-    @property
-    def fault_service(self) -> ServiceName:
-        """The service for fault injection. The auction site does not support it in child processes."""
-        return "key-value" if self.driver == "subprocess" else self.service
 
 
 QUICK: Final = Profile("quick")
@@ -121,23 +78,6 @@ FULL: Final = Profile(
     scaling_rounds=7,
     scaling_session_s=10.0,
     scaling_load=Load(64, 0.0),
-    growth_states_mib=(4, 16, 64, 256),
-    growth_rounds=7,
-    growth_session_s=8.0,
-    update_batches_per_round=10,
-    latency=tuple(
-        LatencySeries(passive_mode, size, 15, fault)
-        for passive_mode in ("suspended", "running")
-        for size in (100, 200, 500)
-        for fault in ("lie", "kill")
-    ),
-    crash_rounds=11,
-    recovery_repeats=3,
-    recoveries=3,
-    recovery_interval_s=30.0,
-    recovery_users=32,
-    recovery_saturation_s=20.0,
-    recovers_at_saturation=True,
 )
 """Takes at most 8 hours."""
 

@@ -1,8 +1,4 @@
-"""The records that the evaluation stores in the journal. Their field names are JSON keys.
-
-The samples for updates, faults and recoveries under load have no type here. Each is the report of the module that
-measured it.
-"""
+"""The records that the evaluation stores in the journal. Their field names are JSON keys."""
 
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
@@ -14,7 +10,7 @@ from benchmarks.harness.meter import ComponentUse
 RUN: Final = "run/"
 """The key prefix of the records that describe the machine at each start of the command."""
 IDLE_RECOVERY: Final = "idle-recovery/"
-"""The key prefix of the `StateSample` of the cell that has served the main load."""
+"""The key prefix of the recovery of the cell that has served the main load."""
 FAILURE: Final = "failure/"
 """The key prefix of `Failure` records."""
 
@@ -97,51 +93,6 @@ class LoadSample(msgspec.Struct, frozen=True, kw_only=True):
     def load_key(self) -> tuple[int, float]:
         """The number of clients and the think time scale."""
         return self.clients, self.think_time_scale
-
-
-class GrowthSample(msgspec.Struct, frozen=True, kw_only=True):
-    """The resource use and counters of the managers and witnesses, for one request size and update size."""
-
-    f: int
-    payload_bytes: int
-    update_bytes: int
-    """With 0, requests changed nothing and each reply was as long as its request."""
-    round: int
-    requests: int
-    failed_requests: int
-    throughput_rps: float
-    window_s: float
-    cpu_s: float
-    network_bytes: int
-    """Traffic between servers, including TLS overhead."""
-    frames: int
-    slots: int
-    log_bytes: int
-    syncs: int
-    load_average: list[float]
-    steal_percent: float
-
-    @property
-    def shape(self) -> tuple[int, int, int]:
-        """The parameters of the point: `f`, the request size and the update size."""
-        return self.f, self.payload_bytes, self.update_bytes
-
-
-class StateSample(msgspec.Struct, frozen=True, kw_only=True):
-    """The results of one lightweight recovery of an idle cell, for one state size."""
-
-    f: int
-    state_bytes: int
-    part_bytes: int
-    round: int
-    duration_s: float
-    phases_s: dict[str, float]
-    cpu_s: float
-    """The CPU time of the managers and witnesses."""
-    network_bytes: float
-    """Traffic between servers, including TLS overhead, minus the idle traffic for the same duration."""
-    load_average: list[float]
-    steal_percent: float
 
 
 def load_sample(plain: Any) -> LoadSample:

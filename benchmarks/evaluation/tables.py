@@ -5,7 +5,6 @@ from statistics import median
 from typing import Any
 
 from benchmarks.evaluation.figures import load_samples
-from benchmarks.evaluation.growth_figures import growth_lines
 from benchmarks.evaluation.load_figures import Measure, private_bytes, public_bytes, scaling_samples
 from benchmarks.evaluation.samples import LoadSample
 from benchmarks.harness.figure import Figure, figure_lines
@@ -84,7 +83,6 @@ def report_text(document: Mapping[str, Any], found: Sequence[Figure], samples: M
         f"points {document['points_done']} of {document['points']}",
         "CPU (whole system), network (KiB) and disk (KiB) are per request. Values are medians of the rounds.",
         *load_lines(samples),
-        *growth_lines(samples),
         "",
         *figure_lines(found),
     ]

@@ -13,7 +13,7 @@ def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
     """Write a plot for each measured part into `directory`; return the files."""
     files = []
     if document.get("latency"):
-        files.append(_plot_latency(document["latency"], document.get("alone", ()), directory / "latency.png"))
+        files.append(_plot_latency(document["latency"], directory / "latency.png"))
     if document.get("throughput"):
         files.append(_plot_throughput(document["throughput"], directory / "throughput.png"))
     return files
@@ -31,7 +31,7 @@ def latency_lines(rows: Iterable[Mapping[str, Any]]) -> dict[str, list[tuple[int
     return lines
 
 
-def _plot_latency(rows: Sequence[Mapping[str, Any]], alone: Sequence[Mapping[str, Any]], file: Path) -> Path:
+def _plot_latency(rows: Sequence[Mapping[str, Any]], file: Path) -> Path:
     services = sorted({str(row["service"]) for row in rows})
     figure, panels = pyplot().subplots(1, len(services), figsize=(8 * len(services), 5), squeeze=False)
     for service, axes in zip(services, panels[0], strict=True):
@@ -39,10 +39,6 @@ def _plot_latency(rows: Sequence[Mapping[str, Any]], alone: Sequence[Mapping[str
             (line,) = axes.plot([x for x, _, _ in points], [median for _, median, _ in points], marker="o", label=title)
             for x, _, samples in points:
                 axes.scatter([x] * len(samples), samples, s=8, alpha=0.5, color=line.get_color())
-        batches = [(row["updates_max"], row["median_ms"]) for row in alone if row["service"] == service]
-        if batches:
-            sizes, times_ms = zip(*sorted(batches), strict=True)
-            axes.plot(sizes, times_ms, "k:", marker="x", label="applying the backlog, without a cell")
         axes.set(xlabel="updates per refresh (U_max)", ylabel="from detection to the reply, ms", ylim=(0, None))
         axes.set_title(f"Fault handling, {service}, worst case: median and all samples")
         axes.legend()

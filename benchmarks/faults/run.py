@@ -1,38 +1,35 @@
 """`spare bench faults`: measures how long clients wait after a failure, and how much throughput remains.
 
 Three parts each use their own cells: the worst-case latency of fault handling, the throughput after an active domain
-crashes, and the time without service when a whole server fails. A fourth part needs no cell: the time to pause a domain
-and to resume it, which is the first step of every activation.
+crashes, and the time without service when a whole server fails.
 
 Source: SPARE §4.11.5.
 """
 
-import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 from statistics import median
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
-from benchmarks.faults.alone import measure_batches, measure_wake_up
 from benchmarks.faults.clients import CellClients
 from benchmarks.faults.latency import Fault, LatencyRun, worst_medians
 from benchmarks.faults.outage import Outage, measure_outage
 from benchmarks.faults.plots import plot_report
-from benchmarks.faults.services import FAULTY_COMMAND, SERVICES, ServiceName
+from benchmarks.faults.services import SERVICES, ServiceName
 from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
-from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, build_image, measured_cell
+from benchmarks.harness.cell import Driver, MeasuredPlan, PassiveMode, build_image, measured_cell
 from benchmarks.harness.environment import environment, machine_after
 from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
-from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
+from benchmarks.harness.rounds import measure_rounds
+from benchmarks.harness.run_directory import alone_in, remove_cell
 
-Part = Literal["wake-up", "latency", "throughput", "outage"]
-PARTS: tuple[Part, ...] = ("wake-up", "latency", "throughput", "outage")
+Part = Literal["latency", "throughput", "outage"]
+PARTS: tuple[Part, ...] = ("latency", "throughput", "outage")
 TARGET_UPDATES = 100
 LATENCY_TARGETS_MS = {"suspended": 60.0, "running": 40.0}
 TARGET_RECOVERED_MS = 1000
-TARGET_WAKE_UP_MS = 5.0
 STALL_START_MS = 250
 """The minimum time that a domain must lag behind another before it is suspected."""
 
@@ -56,120 +53,70 @@ class FaultSettings:
     throughput: ThroughputSettings = field(default_factory=ThroughputSettings)
     outages: tuple[Outage, ...] = ("killed", "frozen", "cut")
 
-    @property
-    def points(self) -> list[tuple[ServiceName, PassiveMode, int]]:
-        """The cells of the part `latency`. Child processes run only the key-value service."""
-        services = [name for name in self.services if name == "key-value" or self.driver != "subprocess"]
-        points = [(service, mode, size) for service in services for mode in self.modes for size in self.sizes]
-        return points if "latency" in self.parts else []
+
+class Step(NamedTuple):
+    """The measurements that share one cell. Each step has a new cell, so that no earlier fault affects it."""
+
+    part: Part
+    service: ServiceName = "key-value"
+    mode: PassiveMode = "suspended"
+    size: int = TARGET_UPDATES
+    outage: Outage | None = None
 
 
-class FaultBenchmark:
-    """One run of the command. The report is written after every step, so an interruption loses no finished result."""
+def steps_of(settings: FaultSettings) -> list[Step]:
+    """Return the steps of a run. Child processes run only the key-value service, and have no network to cut."""
+    steps = [Step("latency", *point) for point in product(settings.services, settings.modes, settings.sizes)]
+    steps += [Step("throughput"), *(Step("outage", outage=outage) for outage in settings.outages)]
+    if settings.driver == "subprocess":
+        steps = [step for step in steps if step.service == "key-value" and step.outage != "cut"]
+    return [step for step in dict.fromkeys(steps) if step.part in settings.parts]
 
-    def __init__(self, settings: FaultSettings, report: Report) -> None:
-        self._settings = settings
-        self._report = report
-        self._began_s = time.monotonic()
-        self._steps_done = 0
-        others = [part for part in settings.parts if part != "latency"]
-        self._steps = len(settings.points) * len(settings.faults) + len(others)
-        self.document: dict[str, Any] = {
-            **environment(),
-            "settings": plain_settings(settings),
-            "alone": [],
-            "latency": [],
-        }
 
-    def run(self) -> dict[str, Any]:
-        """Run all parts; write and return the report.
+def run_fault_benchmark(settings: FaultSettings, report: Report) -> dict[str, Any]:
+    """Run all parts; write and return the report. An interrupted run resumes after its last finished step.
 
-        Raises:
-            ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
-            RequestFailed, LoadFailed: the clients were not served.
-        """
-        settings = self._settings
-        settings.directory.mkdir(parents=True, exist_ok=True)
+    Raises:
+        ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
+        DirectoryInUse, JournalDamaged: the directory cannot be used.
+        RequestFailed, LoadFailed: the clients were not served.
+    """
+    directory = settings.directory
+    document = {**environment(), "settings": plain_settings(settings), "latency": []}
+    steps = steps_of(settings)
+
+    def measure(_round: int, step: Step, _system: str) -> list[dict[str, Any]]:
+        report(f"step {steps.index(step) + 1} of {len(steps)}: {step.part}")
+        return _measure(settings, step, report)
+
+    with alone_in(directory):
+        remove_cell(directory, report)
         if settings.driver != "subprocess":
-            self._build_images()
-        if "wake-up" in settings.parts:
-            self._report("measuring the time to pause and resume a domain")
-            self.document["wake_up"] = measure_wake_up(settings.directory / "alone", self._plain_domain("key-value"))
-            self._step_done()
-        for name in dict.fromkeys(service for service, _, _ in settings.points):
-            self._batches_alone(name)
-        for service, mode, size in settings.points:
-            self._latency(service, mode, size)
-        if "throughput" in settings.parts:
-            with self._cell() as cell:
-                found = measure_throughput(cell, settings.throughput, self._report)
-            self.document |= {"throughput": found, **{key: found[key] for key in ("load_rps", "saturation_rps")}}
-            self._step_done()
-        if "outage" in settings.parts:
-            self._outages()
-        if can_plot(self._report):
-            self.document["plots"] = [str(file) for file in plot_report(self.document, settings.directory)]
-            self._write()
-        return self.document
+            for service in sorted({step.service for step in steps}):
+                build_image(SERVICES[service].image, settings.images, report)
+        turns = [(0, step, "cell") for step in steps]
+        for step, _, rows in measure_rounds(turns, measure, list[dict[str, Any]], directory, settings, report):
+            if step.part == "throughput":
+                document |= {"throughput": rows[0], **{key: rows[0][key] for key in ("load_rps", "saturation_rps")}}
+            else:
+                document.setdefault("outages" if step.outage else "latency", []).extend(rows)
+        timed = targets(document) if settings.driver != "subprocess" else []
+        document |= {**machine_after(), "bars": [*timed, *client_targets(document)]}
+        if can_plot(report):
+            document["plots"] = [str(file) for file in plot_report(document, directory)]
+        write_report(directory, document)
+    return document
 
-    def _build_images(self) -> None:
-        parts, key_value = set(self._settings.parts), SERVICES["key-value"].name
-        measured = {service for service, _, _ in self._settings.points}
-        faulty = measured | ({key_value} if parts & {"throughput", "outage"} else set())
-        plain = measured | ({key_value} if "wake-up" in parts else set())
-        for service in sorted(faulty):
-            build_image(SERVICES[service].image, self._settings.images, self._report)
-        for service in sorted(plain):
-            build_image(SERVICES[service].plain_image, self._settings.images, self._report)
 
-    def _cell(
-        self, mode: PassiveMode = "suspended", size: int = TARGET_UPDATES, service: ServiceName = "key-value"
-    ) -> AbstractContextManager[MeasuredCell]:
-        return measured_cell(cell_plan(self._settings, service, mode, size), self._report)
-
-    def _batches_alone(self, service: ServiceName) -> None:
-        settings = self._settings
-        self._report(f"{service}: measuring the time to apply updates without a cell")
-        source = self._plain_domain(service)
-        rows = measure_batches(settings.directory / "alone", source, SERVICES[service], settings.sizes)
-        self.document["alone"] += rows
-        self._write()
-
-    def _plain_domain(self, service: ServiceName) -> DomainSource:
-        settings = self._settings
-        if settings.driver == "subprocess":
-            return ProcessSource(FAULTY_COMMAND)
-        return MachineSource(SERVICES[service].plain_image, settings.images, settings.driver)
-
-    def _latency(self, service: ServiceName, mode: PassiveMode, size: int) -> None:
-        with self._cell(mode, size, service) as cell, CellClients(cell) as clients:
-            run = LatencyRun(cell, clients, service, size, mode)
-            for fault in self._settings.faults:
-                self.document["latency"].append(run.run(fault, self._settings.samples, self._report).row())
-                self._step_done()
-
-    def _outages(self) -> None:
-        rows = self.document["outages"] = []
-        for kind in self._settings.outages:
-            if kind == "cut" and self._settings.driver == "subprocess":
-                continue  # Child processes have no network of their own to cut.
-            # Use a new cell for each outage, so that the previous one cannot affect it.
-            with self._cell() as cell:
-                rows.append(measure_outage(cell, kind, cell.leader(), self._report))
-            self._write()
-        self._step_done()
-
-    def _step_done(self) -> None:
-        self._steps_done += 1
-        self._write()
-        left_s = time_left_s(self._steps_done, self._steps, time.monotonic() - self._began_s)
-        self._report(f"{self._steps_done}/{self._steps} done, about {left_s / 60:.0f} min left")
-
-    def _write(self) -> None:
-        self.document |= machine_after()
-        timed = targets(self.document) if self._settings.driver != "subprocess" else []
-        self.document["bars"] = [*timed, *client_targets(self.document)]
-        write_report(self._settings.directory, self.document)
+def _measure(settings: FaultSettings, step: Step, report: Report) -> list[dict[str, Any]]:
+    with measured_cell(cell_plan(settings, step.service, step.mode, step.size), report) as cell:
+        if step.outage:
+            return [measure_outage(cell, step.outage, cell.leader(), report)]
+        if step.part == "throughput":
+            return [measure_throughput(cell, settings.throughput, report)]
+        with CellClients(cell) as clients:
+            run = LatencyRun(cell, clients, step.service, step.size, step.mode)
+            return [run.run(fault, settings.samples, report).row() for fault in settings.faults]
 
 
 def cell_plan(settings: FaultSettings, service: ServiceName, mode: PassiveMode, size: int) -> MeasuredPlan:
@@ -190,17 +137,9 @@ def cell_plan(settings: FaultSettings, service: ServiceName, mode: PassiveMode, 
 # -- pure ------------------------------------------------------------------------------------------------------
 
 
-def time_left_s(done: int, total: int, elapsed_s: float) -> float:
-    """Estimate the remaining time from the mean duration of the finished steps."""
-    return elapsed_s / max(1, done) * (total - done)
-
-
 def targets(document: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the timing targets of the measured parts, each with its measured value and whether it is met."""
-    found = [
-        _target(f"{row['action']}: median ms", row["median_ms"], TARGET_WAKE_UP_MS)
-        for row in document.get("wake_up", ())
-    ]
+    found = []
     for (service, fault, size, mode), value in worst_medians(document["latency"]).items():
         if service == "key-value" and size == TARGET_UPDATES:
             found.append(_target(f"{fault}, batch {size}, {mode}: median ms", value, LATENCY_TARGETS_MS[mode]))
@@ -229,28 +168,21 @@ def _target(name: str, value: float | None, target: float) -> dict[str, Any]:
 
 def summary_lines(document: dict[str, Any]) -> Sequence[str]:
     """Return the tables that the command prints."""
-    lines = [
-        f"{row['action']} a domain: median {row['median_ms']:.1f} ms ({row['low_ms']:.1f} to {row['high_ms']:.1f}), "
-        f"p90 {row['p90_ms']:.1f} ms"
-        for row in document.get("wake_up", ())
-    ]
+    lines = []
     if document["latency"]:
         lines.append("fault handling, from detection to the reply (ms)")
         lines.append(
-            f"  {'service':<11}{'fault':<6}{'passive':<11}{'U_max':>5} {'median':>8} {'p90':>8} {'alone':>8}   "
+            f"  {'service':<11}{'fault':<6}{'passive':<11}{'U_max':>5} {'median':>8} {'p90':>8}   "
             "samples   milestones after the detection"
         )
-    alone = {(row["service"], row["updates_max"]): row["median_ms"] for row in document.get("alone", ())}
     for row in document["latency"]:
         steps = ", ".join(f"{step} {ms:.0f}" for step, ms in row["milestones_ms"].items())
-        times_ms = (row["median_ms"], row["p90_ms"], alone.get((row["service"], row["updates_max"])))
+        times_ms = (row["median_ms"], row["p90_ms"])
         times = " ".join("-".rjust(8) if ms is None else f"{ms:8.1f}" for ms in times_ms)
         lines.append(
             f"  {row['service']:<11}{row['fault']:<6}{row['passive_mode']:<11}{row['updates_max']:>5} "
             f"{times}   {row['samples']:>7}   {steps}"
         )
-    if alone:
-        lines.append("  alone: the time that a domain without a cell needs to apply the same backlog")
     lines += _throughput_lines(document)
     lines += _outage_lines(document)
     lines += map(_target_line, document.get("bars", ()))

@@ -34,11 +34,6 @@ class FaultService:
     """Returns whether a reply to `write` is correct."""
 
     @property
-    def plain_image(self) -> str:
-        """The same image without fault injection."""
-        return self.image.partition("+")[0]
-
-    @property
     def measured(self) -> MeasuredService:
         """What the domains of a cell run. Child processes always run the key-value service."""
         return MeasuredService("framed", FAULTY_COMMAND, self.image, self.settings, injects_faults=True)

@@ -271,7 +271,6 @@ def are_replicas_done(statuses: Sequence[Status]) -> bool:
     active = [row for status in statuses for row in status.own_domains if row.role == "active"]
     if statuses[0].mode in BYZANTINE_MODES:
         return all(row.cursor is not None and row.cursor > delivered for row in active)
-    # Release 0.1.0 has no unordered reads, and does not report them.
     reads = sum(status.reads.get("executing", 0) for status in statuses)
     return not reads and all(row.confirmed is None or row.confirmed >= delivered for row in active)
 

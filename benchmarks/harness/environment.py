@@ -1,6 +1,5 @@
 """Where a benchmark runs: the code and the machine that a report names, and how child processes are started."""
 
-import argparse
 import hashlib
 import os
 import platform
@@ -12,7 +11,9 @@ from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.usage import stolen_share, stolen_ticks
+import psutil
+
+from benchmarks.harness.usage import stolen_seconds, stolen_share
 from replica_manager.system import compiled
 from replica_manager.system.clock import SystemClock
 from replica_manager.system.release import release
@@ -69,7 +70,7 @@ def environment() -> dict[str, Any]:
         "python": platform.python_version(),
         "server_form": server_form(),
         "kernel": platform.release(),
-        "steal_percent": stolen_share((0, 0), stolen_ticks()),
+        "steal_percent": stolen_share((0, 0), stolen_seconds()),
     }
 
 
@@ -81,29 +82,7 @@ def server_form() -> str:
 
 def machine_after() -> dict[str, Any]:
     """Return the state of the machine for the end of a report."""
-    return {"load_average_after": list(os.getloadavg()), "steal_percent_after": stolen_share((0, 0), stolen_ticks())}
-
-
-def checkout_of(label: str) -> Path:
-    """Return the checkout that `NAME@CHECKOUT` names, or the current one for a plain `NAME`.
-
-    Raises:
-        ValueError: the path is not a checkout. Python would silently import the installed code instead, and the
-            benchmark would compare that with itself.
-    """
-    root = Path(label.partition("@")[2] or PROJECT).resolve()
-    if not (root / "replica_manager" / "__init__.py").is_file():
-        raise ValueError(f"{label}: {root} is not a checkout of this project")
-    return root
-
-
-def labelled_checkout(label: str) -> str:
-    """An argparse type: return `label` if `checkout_of` accepts it."""
-    try:
-        checkout_of(label)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
-    return label
+    return {"load_average_after": list(os.getloadavg()), "steal_percent_after": stolen_share((0, 0), stolen_seconds())}
 
 
 def commit(project: Path = PROJECT) -> str:
@@ -142,11 +121,7 @@ def _git(project: Path, *words: str) -> bytes:
 
 
 def require_real_disk(path: Path) -> None:
-    """Raise `NotOnDisk` unless `path` is on a file system that survives a power cut. Source: proc(5), /proc/mounts."""
-    best = ("", "")
-    for line in Path("/proc/mounts").read_text().splitlines():
-        _, mount, kind, *_ = line.split()
-        if path.resolve().is_relative_to(mount) and len(mount) > len(best[0]):
-            best = (mount, kind)
-    if best[1] in {"tmpfs", "ramfs", "devtmpfs"}:
+    """Raise `NotOnDisk` unless `path` is on a file system that survives a power cut."""
+    mounts = [mount for mount in psutil.disk_partitions(all=True) if path.resolve().is_relative_to(mount.mountpoint)]
+    if max(mounts, key=lambda mount: len(mount.mountpoint)).fstype in {"tmpfs", "ramfs", "devtmpfs"}:
         raise NotOnDisk(f"{path} is in memory: syncs and writes would cost nothing")

@@ -18,8 +18,8 @@ from benchmarks.harness.usage import (
     family_of,
     look_at_processes,
     memory_bytes,
+    stolen_seconds,
     stolen_share,
-    stolen_ticks,
     with_writes,
 )
 from replica_manager.deploy.machine.cell import wait_until
@@ -85,7 +85,7 @@ class Meter:
 
     def __enter__(self) -> Self:
         self._energy = EnergyMeter()
-        self._stolen = stolen_ticks()
+        self._stolen = stolen_seconds()
         self.began_s = time.monotonic()
         self._poll()
         self._began = dict(self._now)
@@ -97,7 +97,7 @@ class Meter:
         self._thread.join()
         processes = self._poll()
         self.window_s = time.monotonic() - self.began_s
-        self.steal_percent = stolen_share(self._stolen, stolen_ticks())
+        self.steal_percent = stolen_share(self._stolen, stolen_seconds())
         for component in self._components:
             pids = (process.pid for process in component.members(processes))
             self._memory[component.name] = memory_bytes(pids)

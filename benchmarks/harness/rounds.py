@@ -10,7 +10,7 @@ import platform
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import product
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -21,8 +21,6 @@ from benchmarks.harness.statistics import grouped
 
 WARM_UP: Final = -1
 """The number of a round whose samples are discarded. A resumed loop repeats it, since its systems are cold again."""
-LoadT = TypeVar("LoadT")
-SampleT = TypeVar("SampleT")
 
 
 def alternating[LoadT](
@@ -72,5 +70,10 @@ def measure_rounds[LoadT, SampleT](
                     continue
                 journal.record(str(index), msgspec.to_builtins(samples))
             found += [(load, system, sample) for (_, _, system), sample in zip(group, samples, strict=True)]
-        (directory / "rounds" / NAME).unlink()
+        forget_rounds(directory)
     return found
+
+
+def forget_rounds(directory: Path) -> None:
+    """Delete the journal of an interrupted loop, so that the next one starts from the beginning."""
+    (directory / "rounds" / NAME).unlink(missing_ok=True)

@@ -82,7 +82,6 @@ class FreshDomain:
         """The fields of the last event of each kind."""
         self.console_path = Path(os.devnull)
         self._frames: asyncio.Queue[FromWrapper | None] = asyncio.Queue()
-        self._powered: asyncio.Queue[PowerAction | None] = asyncio.Queue()
         self._end = ""
         self._domains: LocalDomains | None = None
 
@@ -126,17 +125,6 @@ class FreshDomain:
             raise DomainFailed(self._end)
         return frame
 
-    async def power(self, action: PowerAction) -> None:
-        """Pause or resume the domain, and wait until the hypervisor has done so.
-
-        Raises:
-            DomainFailed: the hypervisor refused, or the domain has stopped.
-        """
-        assert self._domains is not None, "not booted"
-        self._domains.power(DOMAIN, action)
-        if await self._powered.get() is None:
-            raise DomainFailed(self._end)
-
     def on_domain_linked(self, _domain: DomainId, hello: WrapperHello) -> None:
         self.hello = hello
 
@@ -147,10 +135,9 @@ class FreshDomain:
     def on_domain_gone(self, domain: DomainId, reason: str) -> None:
         self._end = f"{domain} is gone: {reason}"
         self._frames.put_nowait(None)
-        self._powered.put_nowait(None)
 
-    def on_power_done(self, _domain: DomainId, action: PowerAction) -> None:
-        self._powered.put_nowait(action)
+    def on_power_done(self, _domain: DomainId, _action: PowerAction) -> None:
+        """Nothing pauses or resumes the domain."""
 
     def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
         self.events[kind] = {"domain": domain, **data}

@@ -1,13 +1,18 @@
 """Resource use: the kernel's counters for processes, network interfaces and processor energy, and their sums.
 
+psutil lacks cancelled writes, peak and swapped memory, and the interfaces of other namespaces, so those come from
+`/proc`.
+
 Source: proc(5); Linux, Documentation/power/powercap/powercap.rst.
 """
 
 import os
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 # -- the use of a group of processes ---------------------------------------------------------------------------
 # Sums the resource use of a group of processes from samples of the machine's process table. Pure.
@@ -41,14 +46,14 @@ class Process(NamedTuple):
     pid: int
     parent: int
     session: int
-    started: int
-    """The start time in clock ticks since boot. It distinguishes processes with the same pid."""
+    started: float
+    """The start time. It distinguishes processes with the same pid."""
     own: Use
     waited_for: Use
     """The CPU time of exited children that this process waited for. Their bytes are included in `own`."""
 
     @property
-    def identity(self) -> tuple[int, int]:
+    def identity(self) -> tuple[int, float]:
         """A pair that is unique to this process."""
         return self.pid, self.started
 
@@ -77,7 +82,7 @@ class FamilyLedger:
     """Accumulates the use of one process family across samples. The sum does not decrease when processes exit."""
 
     def __init__(self) -> None:
-        self._last: dict[tuple[int, int], Process] = {}
+        self._last: dict[tuple[int, float], Process] = {}
         self._lost = Use()
 
     def record(self, members: Iterable[Process]) -> Use:
@@ -103,7 +108,6 @@ class FamilyLedger:
 
 # -- the kernel's counters -------------------------------------------------------------------------------------
 
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _KIB = 1024
 POWERCAP = Path("/sys/class/powercap")
 
@@ -117,20 +121,19 @@ class Traffic(NamedTuple):
 
 def look_at_processes() -> dict[int, Process]:
     """Return all processes, without their written bytes. Processes that exit during the scan are omitted."""
-    pids = map(int, filter(str.isdigit, os.listdir("/proc")))
-    return {pid: process for pid in pids if (process := _process(pid)) is not None}
-
-
-def _process(pid: int) -> Process | None:
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except OSError:
-        return None
-    # The name is in parentheses and may contain any character. The fields after it start with `state` (field 3).
-    fields = text.rpartition(")")[2].split()
-    # `utime` and `stime` are at index 11, and `cutime` and `cstime` at 13.
-    own, waited_for = (sum(map(int, fields[at : at + 2])) / _TICKS_PER_S for at in (11, 13))
-    return Process(pid, int(fields[1]), int(fields[3]), int(fields[19]), Use(own), Use(waited_for))
+    found = {}
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, ProcessLookupError), process.oneshot():
+            times = process.cpu_times()
+            found[process.pid] = Process(
+                pid=process.pid,
+                parent=process.ppid(),
+                session=os.getsid(process.pid),
+                started=process.create_time(),
+                own=Use(times.user + times.system),
+                waited_for=Use(times.children_user + times.children_system),
+            )
+    return found
 
 
 def with_writes(process: Process) -> Process:
@@ -149,15 +152,14 @@ def write_bytes(pid: int) -> int:
 
 
 def process_cpu_seconds(pid: int) -> float:
-    """Return the user and system time of a process. Source: proc(5), /proc/pid/stat fields 14 and 15."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+    """Return the user and system time of a process."""
+    times = psutil.Process(pid).cpu_times()
+    return float(times.user + times.system)
 
 
 def peak_memory_bytes(pid: int) -> int:
     """Return the peak resident memory of a process. Source: proc(5), `VmHWM` in /proc/pid/status."""
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
+    return _sizes(Path(f"/proc/{pid}/status"))["VmHWM"]
 
 
 def memory_bytes(pids: Iterable[int], proc: Path = Path("/proc")) -> int:
@@ -232,50 +234,22 @@ def _microjoules(zone: Path, name: str) -> int | None:
         return None
 
 
-def stolen_share(before: tuple[int, int], after: tuple[int, int]) -> float:
-    """Return the steal time between two results of `stolen_ticks`, as a percentage of all processor time."""
+def stolen_share(before: tuple[float, float], after: tuple[float, float]) -> float:
+    """Return the steal time between two results of `stolen_seconds`, as a percentage of all processor time."""
     passed = after[1] - before[1]
     return round(100 * (after[0] - before[0]) / passed, 2) if passed > 0 else 0.0
 
 
-def stolen_ticks() -> tuple[int, int]:
-    """Return the stolen ticks and all ticks since boot. Source: proc(5), /proc/stat."""
-    fields = [int(word) for word in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
-    return fields[7], sum(fields)
+def stolen_seconds() -> tuple[float, float]:
+    """Return the stolen time and all processor time since boot."""
+    times = psutil.cpu_times()
+    return times.steal, sum(times) - times.guest - times.guest_nice  # User time includes that of guests.
 
 
-# -- CPU time by kind of process -------------------------------------------------------------------------------
+# -- totals ---------------------------------------------------------------------------------------------------
 
 Sums = Mapping[str, float]
 """Totals by name."""
-WRAPPER, APPLICATION_SERVER = "wrapper", "application server"
-KINDS: Mapping[str, str] = {"nginx": "web server", "python": APPLICATION_SERVER, "mariadbd": "database"}
-"""The kind of a process by the prefix of its name. The wrapper is also Python, but is the session leader."""
-
-
-def cpu_by_kind(leader: int, processes: Mapping[int, Process]) -> Sums:
-    """Return the seconds of CPU time that a domain's processes have used so far; `leader` is its wrapper."""
-    return added({kind_of(pid, leader): processes[pid].total.cpu_s} for pid in family_of(leader, processes))
-
-
-def kind_of(pid: int, leader: int) -> str:
-    """Return the kind of a process in the domain whose wrapper is `leader`."""
-    if pid == leader:
-        return WRAPPER
-    try:
-        name = Path(f"/proc/{pid}/comm").read_text().strip()
-    except OSError:
-        return "ended"
-    return next((kind for start, kind in KINDS.items() if name.startswith(start)), name)
-
-
-def added(sums: Iterable[Sums]) -> Sums:
-    """Add up the values of each name."""
-    found: defaultdict[str, float] = defaultdict(float)
-    for values in sums:
-        for name, value in values.items():
-            found[name] += value
-    return found
 
 
 def difference(after: Sums, before: Sums) -> Sums:

@@ -7,12 +7,11 @@ acknowledged.
 The null request is an echo, which a cell answers as an unordered read. The null write changes one value of one byte,
 and is ordered, synced and voted on.
 
-In interleaved rounds, the same client also measures the unreplicated service and, in a checkout, a cell of release
-0.1.0. Optionally, it measures cells with weaker durability, in a baseline mode, or without the compiled modules.
+In interleaved rounds, the same client also measures the unreplicated service. Optionally, it measures cells with weaker
+durability, in a baseline mode, or without the compiled modules.
 """
 
 import os
-import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -23,8 +22,8 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from benchmarks.harness.cell import Durability, MeasuredCell, null_cell, run_until_done
-from benchmarks.harness.environment import PROJECT, children_with, environment, python_command
-from benchmarks.harness.figure import Figure, at_least, at_most, figure_of, report_table
+from benchmarks.harness.environment import children_with, environment, python_command
+from benchmarks.harness.figure import Figure, at_least, figure_of, report_table
 from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, run_load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, write_report
@@ -39,7 +38,6 @@ CLIENT_COUNTS = (1, 64)
 UPDATE_BYTES = {"request": 0, "write": 1}
 """The kinds of null request, with the size of the value that each one writes."""
 UNREPLICATED = "unreplicated"
-RELEASE = "0.1.0"
 PLAIN_PYTHON = "plain-python"
 SYNC: Durability = "sync"
 MEMORY_CLIENT_IDS = 20_000
@@ -66,8 +64,6 @@ class NullSettings:
     """Any of `sync`, `async` and `none`."""
     modes: tuple[ModeName, ...] = ("spare",)
     """One cell is measured for each combination of mode and durability."""
-    has_release: bool = True
-    """Whether to measure release 0.1.0 too, if this is a checkout."""
     has_plain_python: bool = False
     """Whether to measure the first cell a second time, with servers that run as plain Python."""
 
@@ -125,8 +121,6 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
             _require_compiled(first_cell)
             targets[PLAIN_PYTHON] = _at_leader(stack.enter_context(_plain_python_cell(settings, report)))
         targets[UNREPLICATED] = stack.enter_context(_bare_service())
-        if settings.has_release and RECORDED.exists():
-            targets[RELEASE] = _at_leader(stack.enter_context(release_cell(settings.directory / RELEASE, report)))
         samples = _interleaved_rounds(settings, targets, report)
         memory = _memory_run(settings, first_cell, report) if settings.memory_requests else None
     document = {**before, "settings": _plain(settings), "memory": memory}
@@ -146,7 +140,7 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
     return document
 
 
-def null_figures(samples: Samples, system: str, others: Sequence[str] = (UNREPLICATED, RELEASE)) -> Iterator[Figure]:
+def null_figures(samples: Samples, system: str, others: Sequence[str] = (UNREPLICATED,)) -> Iterator[Figure]:
     """Yield the ratios of one cell to those of the `others` that were measured, taken within each round."""
 
     def ratios(kind: str, clients: int, other: str) -> list[float]:
@@ -156,14 +150,13 @@ def null_figures(samples: Samples, system: str, others: Sequence[str] = (UNREPLI
         )
         return paired_ratios(mine, theirs) if theirs else []
 
-    goals = {("request", "spare", 64, UNREPLICATED): at_least(0.2), ("request", "spare", 1, RELEASE): at_most(0.6)}
+    goals = {("request", "spare", 64, UNREPLICATED): at_least(0.2)}
     for kind, clients, other in product(UPDATE_BYTES, CLIENT_COUNTS, others):
         what = "1 client, median latency" if clients == 1 else f"{clients} clients, throughput"
         yield from figure_of(
             f"null {kind}, {what}, {system} / {other}",
             ratios(kind, clients, other),
             goals.get((kind, system, clients, other)),
-            absence="it needs a checkout, and --release",
         )
 
 
@@ -331,26 +324,3 @@ def _plain(settings: NullSettings) -> dict[str, Any]:
         "durability": list(settings.durabilities),
         "domains": "subprocess",
     }
-
-
-# -- a cell of release 0.1.0 -----------------------------------------------------------------------------------
-# Runs a null cell with the code of release 0.1.0, which a checkout keeps for its upgrade tests.
-
-PROTOCOL_VERSION = 2
-RECORDED = PROJECT / f"tests/upgrade/recorded/version-{PROTOCOL_VERSION}/program.tar.xz"
-
-
-@contextmanager
-def release_cell(directory: Path, report: Report) -> Iterator[MeasuredCell]:
-    """Like `null_cell`, but the managers, the witness and the domains run the recorded release."""
-    program = directory / "program"
-    with ExitStack() as stack:
-        stack.callback(shutil.rmtree, program, ignore_errors=True)
-        shutil.unpack_archive(RECORDED, program)
-        metadata = program / f"spare-{RELEASE}.dist-info"  # the release reads its version from there
-        metadata.mkdir(exist_ok=True)
-        (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: spare\nVersion: {RELEASE}\n")
-        with children_with("PYTHONPATH", str(program)):
-            cell = stack.enter_context(null_cell(directory, report))
-        assert cell.status_of(0).version.cell == PROTOCOL_VERSION, "the members run other code than the release"
-        yield cell

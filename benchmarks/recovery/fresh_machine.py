@@ -13,11 +13,14 @@ from typing import Any
 
 from benchmarks.harness.cell import build_image
 from benchmarks.harness.report import Report
+from benchmarks.harness.rounds import alternating, measure_rounds
 from benchmarks.harness.single_domain import DomainFailed, MachineSource, fresh_domain
-from benchmarks.harness.statistics import in_turn, median_interval, paired_ratios
+from benchmarks.harness.statistics import median_interval, paired_ratios
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.selection import preload_libvirt
 from replica_manager.protocol.control_errors import ProcessError
+
+_WAYS = ("restored", "booted")
 
 
 @dataclass(frozen=True)
@@ -37,23 +40,22 @@ def measure_fresh_machine(
         ProcessError: a domain does not start, or was booted instead of restored.
     """
     image = build_image(settings.recipe, images, report)
-    restored_s: list[float] = []
-    booted_s: list[float] = []
     # A process can open libvirt's embedded driver only once.
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1) as pool:
 
-        def start_s(is_restored: bool) -> float:
-            source = MachineSource(image, images, saved_machines=is_restored)
+        def start_s(number: int, _load: str, way: str) -> float:
+            source = MachineSource(image, images, saved_machines=way == "restored")
             try:
-                return pool.submit(_start_s, directory, source).result()
+                seconds = pool.submit(_start_s, directory, source).result()
             except (DomainFailed, HypervisorError) as error:
                 raise ProcessError(f"{image}: {error}", "see docs/internals/design/saved-machines.md") from error
+            report(f"round {number + 1}: {way} in {seconds:.2f} s")
+            return seconds
 
-        report(f"the first domain, which saves a machine if there is none, took {start_s(True):.1f} s")
-        for number in range(settings.rounds):
-            for is_restored in in_turn((False, True), number):
-                (restored_s if is_restored else booted_s).append(start_s(is_restored))
-            report(f"round {number + 1}: restored in {restored_s[-1]:.2f} s, booted in {booted_s[-1]:.2f} s")
+        # The warm-up saves a machine if there is none.
+        turns = alternating(_WAYS, [image], settings.rounds)
+        samples = measure_rounds(turns, start_s, float, directory / "fresh-machine", settings, report)
+    restored_s, booted_s = ([seconds for _, way, seconds in samples if way == wanted] for wanted in _WAYS)
     return {
         "image": image,
         "restored_s": median(restored_s),

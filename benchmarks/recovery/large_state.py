@@ -1,4 +1,8 @@
-"""Measures how long a recovery of a large state takes, and how much memory the managers need for it."""
+"""The part `growth`: recovers a state, and then one ten times as large, under writes at half of the highest rate.
+
+The domains are child processes that keep their state in memory. With files, the six domains of a recovery would need
+several times the disk space. The managers use their disks as in any cell.
+"""
 
 import asyncio
 import itertools
@@ -10,6 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from benchmarks.harness.cell import MeasuredCell
 from benchmarks.harness.environment import now_us
@@ -27,70 +33,6 @@ from replica_manager.client.failover_client import FailoverClient
 from replica_manager.deploy.machine.cell import wait_until
 
 SESSIONS = 32
-SEED = 1
-PROGRESS_INTERVAL_S = 10.0
-POLL_S = 0.2
-
-
-@dataclass(frozen=True)
-class StateSettings:
-    """The size of the state."""
-
-    values: int = 65_536
-    """Each value has `VALUE_BYTES` random bytes, so the default is 256 MiB."""
-
-
-def measure_large_state(cell: MeasuredCell, settings: StateSettings, report: Report) -> dict[str, Any]:
-    """Write the state and run one recovery; return its phases and the managers' peak memory.
-
-    Raises:
-        NotInTime: the cell does not reach full redundancy.
-        LoadFailed: a write failed.
-        ControlError: the recovery was refused, or did not finish in time.
-    """
-    wait_until_at_rest(cell)
-    filled_s = fill(cell, settings.values, VALUE_BYTES, report)
-    wait_until_at_rest(cell)
-    peak_before = cell.manager_peak_bytes()
-    report(f"wrote {settings.values} values in {filled_s:.0f} s; starting the recovery")
-    steps = run_recovery(cell, report)
-    return {
-        "values": settings.values,
-        "state_bytes": settings.values * VALUE_BYTES,
-        "filling_s": round(filled_s, 1),
-        **steps.row(),
-        "manager_peak_bytes_when_filled": peak_before,
-        "manager_peak_bytes": cell.manager_peak_bytes(),
-    }
-
-
-def fill(cell: MeasuredCell, values: int, value_bytes: int, report: Report) -> float:
-    """Write pseudo-random values, the same in every call; return the duration in seconds.
-
-    Raises:
-        LoadFailed: a write failed.
-    """
-    generator = random.Random(SEED)
-    commands = (encode_set(key_of(number), generator.randbytes(value_bytes)) for number in range(values))
-    began_s = reported_s = time.monotonic()
-    with _sending(cell, commands, 0.0) as (record, thread):
-        while len(record.replies) < values:
-            thread.require_running()
-            if record.failed:
-                raise LoadFailed(f"a write failed: {record.failed[0][1]}")
-            time.sleep(POLL_S)
-            if time.monotonic() - reported_s >= PROGRESS_INTERVAL_S:
-                reported_s = time.monotonic()
-                report(f"wrote {len(record.replies)} of {values} values")
-        return time.monotonic() - began_s
-
-
-# -- a growing state -----------------------------------------------------------------------------------------
-# Recovers a state, and then one ten times as large, under writes at half of the saturation throughput.
-#
-# The domains are child processes that keep their state in memory. With files, the six domains of a recovery would need
-# several times the disk space. The managers use their disks as in any cell.
-
 FACTOR = 10
 VALUES_PER_MIB = MIB // VALUE_BYTES
 WRITTEN_KEYS_MAX = 16_384
@@ -112,9 +54,8 @@ class GrowthSettings:
 def require_room(settings: GrowthSettings, directory: Path) -> None:
     """Raise `LoadFailed` if the larger state would exhaust this machine's memory or the disk of `directory`."""
     state_mib = FACTOR * settings.state_mib
-    available_kib = int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0])
     for what, factor, free_bytes in (
-        ("memory", MEMORY_FACTOR, available_kib * 1024),
+        ("memory", MEMORY_FACTOR, psutil.virtual_memory().available),
         (f"disk space in {directory}", DISK_FACTOR, shutil.disk_usage(directory).free),
     ):
         if free_bytes < factor * state_mib * MIB:

@@ -27,10 +27,6 @@ def plot_report(document: Mapping[str, Any], directory: Path) -> list[Path]:
             slowest = max(half["recoveries"], key=lambda row: row["slowest_reply_ms"])
             title = f"Recovery {slowest['number']}, at half load: the one with the slowest reply"
             files.append(_draw(half, *_span(half, slowest), title, directory / "recovery.png"))
-    data_set = document.get("data_set")
-    if data_set and data_set["recoveries"]:
-        title = f"Recoveries with the data set {data_set['data_set']}"
-        files.append(_draw(data_set, 0, len(data_set["by_second"]), title, directory / "data-set.png"))
     for row in load.get("saturated", {}).get("recoveries", ()):
         series = load["saturated"]
         files.append(_draw(series, *_span(series, row), "A recovery at saturation", directory / "saturated.png"))

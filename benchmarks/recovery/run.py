@@ -1,9 +1,7 @@
 """`spare bench recovery`: measures how long proactive recoveries take, and how they affect clients.
 
-Each part uses its own cell: consecutive recoveries under the bidding mix, one recovery of a large state and,
-optionally, one of each kind with a data set of the thesis, or two with states of different sizes under writes. The part
-`restarts` times restarts instead. Finished parts are kept in a journal. An interrupted part restarts from the
-beginning, because it must show that one cell survives all of it.
+Each part uses its own cell. An interrupted run resumes after its last finished part. An interrupted part starts again,
+because it must show that one cell survives all of it.
 
 Source: SPARE §4.5.
 """
@@ -15,7 +13,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks.harness.cell import (
-    KEY_VALUE_PROGRAM,
     Driver,
     MeasuredCell,
     MeasuredPlan,
@@ -24,39 +21,27 @@ from benchmarks.harness.cell import (
     directory_mark,
     measured_cell,
 )
-from benchmarks.harness.environment import commit, environment, machine_after, python_command, wrapper_command
+from benchmarks.harness.environment import environment, machine_after, wrapper_command
 from benchmarks.harness.figure import VERDICTS
-from benchmarks.harness.journal import Journal
 from benchmarks.harness.live_recording import machine_cell, native_cell
-from benchmarks.harness.native_rubis import native_rubis
+from benchmarks.harness.native_rubis import DATA_SET, native_rubis
 from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
-from benchmarks.harness.run_directory import databases_of, remove_cell
+from benchmarks.harness.rounds import forget_rounds, measure_rounds
+from benchmarks.harness.run_directory import alone_in, databases_of, remove_cell
 from benchmarks.recovery import generated_store
 from benchmarks.recovery.fresh_machine import FreshMachineSettings, measure_fresh_machine
-from benchmarks.recovery.large_state import (
-    GrowthSettings,
-    StateSettings,
-    measure_growth,
-    measure_large_state,
-    require_room,
-)
+from benchmarks.recovery.large_state import GrowthSettings, measure_growth, require_room
 from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.restarts import Restarts, RestartSettings, generated_service, require_machine
-from benchmarks.recovery.session import DataSetSettings, RecoverySession, SessionSettings, measure_data_set
-from benchmarks.recovery.targets import MIB, headline, targets
+from benchmarks.recovery.session import RecoverySession, SessionSettings
+from benchmarks.recovery.targets import headline, targets
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-Part = Literal["load", "large-state", "data-set", "growth", "fresh-machine", "restarts"]
-PARTS: tuple[Part, ...] = ("load", "large-state")
-"""The default parts. `data-set` and `restarts` take minutes to create their data, and `growth` needs much memory."""
+Part = Literal["load", "growth", "fresh-machine", "restarts"]
+PARTS: tuple[Part, ...] = ("load",)
+"""The default. `restarts` takes minutes to create its data, and `growth` needs much memory."""
 RUBIS_IMAGE = "rubis-mariadb"
-LARGE_IMAGE = "key-value+large"
-LARGE_UPDATES_MAX = 100
 NAME = "recovery"
-SNAPSHOT_MS = 60_000
-"""The stall timeout for the large state. The store pauses while it writes its own snapshot file. With a shorter
-timeout, a correct domain would be suspected and replaced, which would change the cell under measurement.
-"""
 TIMEOUT_MS = 15_000
 """The stall timeout for child processes. Their times have no target, so other programs may share the processors. If
 that activated a passive replica, the next lightweight recovery would become a resilient one.
@@ -72,8 +57,6 @@ class RecoverySettings:
     driver: Driver = "libvirt"
     parts: tuple[Part, ...] = PARTS
     session: SessionSettings = field(default_factory=SessionSettings)
-    state: StateSettings = field(default_factory=StateSettings)
-    data_set: DataSetSettings = field(default_factory=DataSetSettings)
     cpu_weight_background: float | None = None
     """None for a cell's defaults. A lower weight makes recoveries longer, and replies during them faster."""
     growth: GrowthSettings = field(default_factory=GrowthSettings)
@@ -90,73 +73,63 @@ class RecoveryBenchmark:
         self.document: dict[str, Any] = {**environment(), "settings": plain_settings(settings)}
 
     def run(self, *, is_fresh: bool = False) -> dict[str, Any]:
-        """Measure the parts that the journal lacks, or all of them if `is_fresh`; write and return the report.
+        """Measure the parts; write and return the report. With `is_fresh`, an interrupted run is not resumed.
 
         Raises:
             ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
-            DirectoryInUse, JournalDamaged, SourcesChanged: the journal cannot be resumed.
+            DirectoryInUse, JournalDamaged: the directory cannot be used.
             NotInTime: a cell did not regain full redundancy.
             LoadFailed: the clients stopped.
         """
-        parts = (
-            ("load", "load", self._measure_load),
-            ("large-state", "large_state", self._measure_large_state),
-            ("data-set", "data_set", self._measure_data_set),
-            ("growth", "growth", self._measure_growth),
-            ("fresh-machine", "fresh_machine", self._measure_fresh_machine),
-            ("restarts", "restarts", self._measure_restarts),
-        )
-        # The result of a part does not depend on which other parts are selected.
-        settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
-        header = {"commit": self.document["commit"], "settings": settings}
-        with Journal(self._settings.directory, header, is_fresh=is_fresh, commit_now=commit) as journal:
+        settings = self._settings
+        directory = settings.directory
+        with alone_in(directory):
             # Remove the cell of a killed run before its databases and configuration are replaced.
-            remove_cell(self._settings.directory, self._report)
-            for part, key, measure in parts:
-                if part not in self._settings.parts:
-                    continue
-                if key in journal.samples:
-                    self._report(f"the part {part} was measured before; use --fresh to measure it again")
-                else:
-                    before = environment()
-                    measure()
-                    journal.record(key, {**self.document[key], "environment": before})
-                self.document[key] = journal.samples[key]
-                self._write()
+            remove_cell(directory, self._report)
+            if is_fresh:
+                forget_rounds(directory)
+            turns = [(0, part, NAME) for part in settings.parts]
+            for part, _, found in measure_rounds(
+                turns, self._measure, dict[str, Any], directory, settings, self._report
+            ):
+                self.document[_key(part)] = found
             if can_plot(self._report):
-                self.document["plots"] = [str(file) for file in plot_report(self.document, self._settings.directory)]
-                self._write()
+                self.document["plots"] = [str(file) for file in plot_report(self.document, directory)]
+            self._write()
         return self._with_headline()
 
-    def _measure_load(self) -> None:
+    def _measure(self, _round: int, part: Part, _system: str) -> dict[str, Any]:
+        measures = {
+            "load": self._measure_load,
+            "growth": self._measure_growth,
+            "fresh-machine": self._measure_fresh_machine,
+            "restarts": self._measure_restarts,
+        }
+        before = environment()
+        self.document[_key(part)] = found = {**measures[part](), "environment": before}
+        self._write()
+        return found
+
+    def _measure_load(self) -> dict[str, Any]:
         with self._rubis_cell() as cell:
             session = RecoverySession(cell, self._settings.session, self._report, self._write)
             self.document["load"] = session.document
             session.run()
+        return session.document
 
-    def _measure_large_state(self) -> None:
-        with self._large_cell() as cell:
-            self.document["large_state"] = measure_large_state(cell, self._settings.state, self._report)
-
-    def _measure_data_set(self) -> None:
-        # Always use child processes, because the images contain only the tiny data set.
-        with self._native_cell(self._settings.data_set.data_set) as cell:
-            measure_data_set(cell, self._settings.data_set, self._report, self._save_data_set)
-
-    def _measure_growth(self) -> None:
+    def _measure_growth(self) -> dict[str, Any]:
         settings = self._settings
         require_room(settings.growth, settings.directory)
         service = MeasuredService("framed", wrapper_command(generated_store.__name__))
         plan = MeasuredPlan(settings.directory, service=service, stall_start_ms=TIMEOUT_MS)
         with self._cell(plan) as cell:
-            self.document["growth"] = measure_growth(cell, settings.growth, self._report)
+            return measure_growth(cell, settings.growth, self._report)
 
-    def _measure_fresh_machine(self) -> None:
+    def _measure_fresh_machine(self) -> dict[str, Any]:
         settings = self._settings
-        found = measure_fresh_machine(settings.fresh_machine, settings.directory, settings.images, self._report)
-        self.document["fresh_machine"] = found
+        return measure_fresh_machine(settings.fresh_machine, settings.directory, settings.images, self._report)
 
-    def _measure_restarts(self) -> None:
+    def _measure_restarts(self) -> dict[str, Any]:
         directory, settings, rows = self._settings.directory, self._settings.restarts, []
         require_machine(settings, directory)
         for size_mib in sorted(settings.sizes_mib):
@@ -164,12 +137,12 @@ class RecoveryBenchmark:
                 plan = MeasuredPlan(directory, service=service, stall_start_ms=TIMEOUT_MS, repair=settings.repair)
                 with self._cell(plan) as cell:
                     rows.append(Restarts(cell, size_mib).measure(settings, self._report))
-        self.document["restarts"] = {"sizes": rows}
+        return {"sizes": rows}
 
     def _rubis_cell(self) -> AbstractContextManager[MeasuredCell]:
         settings = self._settings
         if settings.driver == "subprocess":
-            return self._native_cell("tiny")
+            return self._native_cell()
         config = machine_cell(
             settings.directory,
             [build_image(RUBIS_IMAGE, settings.images, self._report)] * 2,
@@ -182,10 +155,10 @@ class RecoveryBenchmark:
         return MeasuredCell(config).running(self._report)
 
     @contextmanager
-    def _native_cell(self, size: str) -> Iterator[MeasuredCell]:
+    def _native_cell(self) -> Iterator[MeasuredCell]:
         directory = self._settings.directory
-        self._report(f"creating the data set {size}")
-        with native_rubis(DatabaseKind.MARIADB, size, databases_of(directory)) as rubis:
+        self._report("creating the data set")
+        with native_rubis(DatabaseKind.MARIADB, DATA_SET, databases_of(directory)) as rubis:
             config = native_cell(
                 directory,
                 rubis,
@@ -197,30 +170,9 @@ class RecoveryBenchmark:
             with MeasuredCell(config).running(self._report) as cell:
                 yield cell
 
-    def _large_cell(self) -> AbstractContextManager[MeasuredCell]:
-        settings = self._settings
-        image = LARGE_IMAGE
-        if settings.driver != "subprocess":
-            image = build_image(LARGE_IMAGE, settings.images, self._report)
-        command = python_command(*KEY_VALUE_PROGRAM, "--directory", "{disk}/data")
-        plan = MeasuredPlan(
-            settings.directory,
-            driver=settings.driver,
-            service=MeasuredService("framed", tuple(command), image),
-            images=settings.images,
-            refresh_updates_max=LARGE_UPDATES_MAX,
-            stall_start_ms=SNAPSHOT_MS,
-            is_supervised=True,
-        )
-        return self._cell(plan)
-
     def _cell(self, plan: MeasuredPlan) -> AbstractContextManager[MeasuredCell]:
         plan = replace(plan, name=NAME, cpu_weight_background=self._settings.cpu_weight_background)
         return measured_cell(plan, self._report)
-
-    def _save_data_set(self, found: dict[str, Any]) -> None:
-        self.document["data_set"] = found
-        self._write()
 
     def _with_headline(self) -> dict[str, Any]:
         return {**headline(self.document), **self.document}
@@ -234,6 +186,11 @@ class RecoveryBenchmark:
 # -- pure ------------------------------------------------------------------------------------------------------
 
 
+def _key(part: Part) -> str:
+    """Return the key of a part in the report."""
+    return part.replace("-", "_")
+
+
 def summary_lines(document: dict[str, Any]) -> Sequence[str]:
     """Return the tables that the command prints."""
     lines: list[str] = []
@@ -242,30 +199,9 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         lines.append(f"recoveries under load; saturation {load['saturation_rps']:.1f}/s, load {load['load_rps']:.1f}/s")
     for name in ("half", "saturated"):
         lines += [_load_line(name, row) for row in load.get(name, {}).get("recoveries", ())]
-    state = document.get("large_state")
-    if state:
-        size = f"a state of {state['state_bytes'] >> 20} MiB"
-        lines.append(f"{size}: {_phases_text(state)}; managers up to {_peak_mib(state)} MiB")
-        spans = (f"{name} {begin_s:.1f} to {end_s:.1f}" for name, (begin_s, end_s) in state["stream_s"].items())
-        lines.append(f"  snapshot transfer, in seconds after it was ordered: {', '.join(spans)}")
-    lines += _data_set_lines(document.get("data_set"))
     lines += map(_growth_line, document.get("growth", {}).get("recoveries", ()))
     lines += map(_restart_line, document.get("restarts", {}).get("sizes", ()))
     return [*lines, *(f"{VERDICTS[target['is_met']]}: {target['sentence']}" for target in document["bars"])]
-
-
-def _data_set_lines(found: Mapping[str, Any] | None) -> Iterator[str]:
-    if not found:
-        return
-    yield f"the data set {found['data_set']}, {found['rate_rps']:g} requests/s; managers up to {_peak_mib(found)} MiB"
-    for row in found["recoveries"]:
-        sent = sum(row["peer_bytes"].values()) / MIB
-        yield (
-            f"  {row['kind']:<11} {row['parts']} parts of {row['part_bytes'] >> 10} KiB, {sent:.1f} MiB between "
-            f"servers, CPU of managers {sum(row['manager_cpu_s'].values()):.1f} s, replies p50 "
-            f"{row['latency_before_ms'].get('p50', 0):.0f} ms before, {row['latency_ms'].get('p50', 0):.0f} ms during, "
-            f"slowest {row['slowest_reply_ms']:.0f} ms; {_phases_text(row)}"
-        )
 
 
 def _growth_line(row: dict[str, Any]) -> str:

@@ -17,7 +17,6 @@ from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.single import remains_of, run_recovery, serving_domains, wait_until_at_rest
-from benchmarks.recovery.targets import DATA_SET_KINDS
 from replica_manager.admin.operations import take_checkpoint
 
 CHECKPOINT_TIMEOUT_S = 600.0
@@ -41,8 +40,6 @@ class SessionSettings:
     users: int = 64
     saturation_s: float = 60.0
     """The length of one saturation measurement. Every load first warms up for half of this time."""
-    recovers_at_saturation: bool = True
-    """Whether to run one more recovery at saturation, where a boot gets little CPU and takes several times as long."""
 
 
 class _Recovered(NamedTuple):
@@ -99,8 +96,7 @@ class RecoverySession:
         self.document["checkpoint"] = {"point": checkpoint.point, "digests": dict(checkpoint.digests)}
         self.document["left_of_them"] = remains_of(self._cell, initial_domains)
         self._save()
-        if self._settings.recovers_at_saturation:
-            self._measure("saturated", 0.0, 1)
+        self._measure("saturated", 0.0, 1)
 
     def _load(self, rate_rps: float) -> MixLoad:
         self._seed += 1
@@ -179,93 +175,6 @@ def series(load: LoadResult, window: Window, rows: list[dict[str, Any]]) -> dict
         "slowest_reply_ms": max((row["slowest_reply_ms"] for row in rows), default=0.0),
         "by_second": by_second(load, window),
     }
-
-
-# -- a data set of the thesis --------------------------------------------------------------------------------
-# Measures a lightweight and a resilient recovery with one of the thesis's data sets, under a light RUBiS load.
-#
-# The domains are child processes, because the images contain only the tiny data set.
-#
-# Source: SPARE §4.5, §4.11.1.
-
-SEED = 1
-
-
-@dataclass(frozen=True)
-class DataSetSettings:
-    """The data set and the load."""
-
-    data_set: str = "small"
-    rate_rps: float = 5.0
-    users: int = 16
-    interval_s: float = 90.0
-    """How long the load runs before each recovery, as a baseline."""
-
-
-class _Used(NamedTuple):
-    """The resources that each manager has used so far, by name."""
-
-    peer_bytes: dict[str, int]
-    cpu_s: dict[str, float]
-
-    def since(self, before: _Used) -> dict[str, Any]:
-        return {
-            "peer_bytes": {name: self.peer_bytes[name] - count for name, count in before.peer_bytes.items()},
-            "manager_cpu_s": {name: round(self.cpu_s[name] - spent_s, 2) for name, spent_s in before.cpu_s.items()},
-        }
-
-
-def measure_data_set(
-    cell: MeasuredCell, settings: DataSetSettings, report: Report, save: Callable[[dict[str, Any]], None]
-) -> None:
-    """Run a lightweight and then a resilient recovery under a light load.
-
-    Args:
-        cell: a cell whose domains contain the data set.
-        save: receives the results so far, each time there are new ones.
-
-    Raises:
-        NotInTime: the cell does not reach full redundancy.
-        LoadFailed: the users stopped.
-        ControlError: a recovery or the checkpoint was refused, or did not finish in time.
-    """
-    wait_until_at_rest(cell)
-    done: list[_Recovered] = []
-    part_bytes = cell.config.limits.state_part_bytes_max
-    document: dict[str, Any] = {
-        "data_set": settings.data_set,
-        "rate_rps": settings.rate_rps,
-        "served_at_start": serving_domains(cell),
-    }
-
-    def results(load: LoadResult, window: Window) -> dict[str, Any]:
-        rows = [recovery.row(load) for recovery in done]
-        return {**document, **series(load, window, rows), "manager_peak_bytes": cell.manager_peak_bytes()}
-
-    with MixLoad(
-        cell.client_addresses, cell.clients_namespace, settings.users, settings.rate_rps, SEED, settings.data_set
-    ) as load:
-        began_us = now_us()
-        for kind in DATA_SET_KINDS:
-            quiet_since_us = now_us()
-            report(f"{settings.rate_rps:g} requests/s; the {kind} recovery begins in {settings.interval_s:.0f} s")
-            run_for(load, settings.interval_s)
-            before = _used(cell)
-            steps = run_recovery(cell, report, is_resilient=kind == "resilient")
-            size = {"state_bytes_at_most": steps.parts * part_bytes, "part_bytes": part_bytes}
-            done.append(_Recovered(steps, quiet_since_us, size | _used(cell).since(before)))
-            save(results(load.result(), Window(began_us, now_us())))
-        run_for(load, min(AFTER_S, settings.interval_s))
-        ended_us = now_us()
-    document = results(load.result(), Window(began_us, ended_us))
-    save(document)
-    checkpoint = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
-    save({**document, "checkpoint": {"point": checkpoint.point, "digests": dict(checkpoint.digests)}})
-
-
-def _used(cell: MeasuredCell) -> _Used:
-    cpu_s = {f"manager {status.server}": status.cpu_seconds or 0.0 for status in cell.all_statuses()}
-    return _Used(cell.manager_peer_bytes(), cpu_s)
 
 
 # -- the speed of this machine ---------------------------------------------------------------------------------

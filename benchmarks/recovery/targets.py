@@ -8,7 +8,6 @@ from typing import Any
 
 TARGET_RATIO = 0.85
 TARGET_SLOWEST_MS = 2_000
-TARGET_LARGE_S = 600
 TARGET_MANAGER_MIB = 250
 TARGET_GROWTH = 11
 """A recovery of ten times the state may take this many times as long."""
@@ -17,13 +16,11 @@ TARGET_FRESH_MACHINE = 0.15
 TARGET_RESTART_GROWTH = 2
 """A restart or a return with the larger database may take this many times as long."""
 MIB = 1 << 20
-DATA_SET_KINDS = ("lightweight", "resilient")
-"""The recoveries of the part `data-set`, in the order in which they run."""
 
 
 def targets(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
     """Return the targets of the measured parts, each with its measured value and whether it is met."""
-    load, state = document.get("load", {}), document.get("large_state")
+    load = document.get("load", {})
     is_timed = driver != "subprocess"
     found: list[dict[str, Any]] = []
     if "half" in load:
@@ -31,10 +28,6 @@ def targets(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
         found += _of_recoveries(load["half"]["recoveries"], int(document["settings"]["session"]["recoveries"]))
     if "checkpoint" in load:
         found += _of_end(load)
-    if state:
-        found += _of_large_state(state, is_timed=is_timed)
-    if "data_set" in document:
-        found += _of_data_set(document["data_set"])
     if "fresh_machine" in document:
         found.append(_of_fresh_machine(document["fresh_machine"]))
     if "growth" in document:
@@ -93,30 +86,6 @@ def _of_end(load: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     what = ", ".join(left) or "nothing"
     words = f"left of the {len(initial)} initial domains, including disks: {what} (target: nothing)"
     yield _target("left_of_first_domains", len(left), 0, not left, words)
-
-
-def _of_large_state(state: Mapping[str, Any], *, is_timed: bool) -> Iterator[dict[str, Any]]:
-    size_mib, taken_s = state["state_bytes"] // MIB, state["duration_s"]
-    outcome = "renewed" if state["is_complete"] else "did not renew"
-    words = f"the recovery with {size_mib} MiB of state {outcome} every server"
-    yield _target("large_state_complete", int(state["is_complete"]), 1, state["is_complete"], words)
-    if is_timed:
-        words = f"the recovery with {size_mib} MiB of state took {taken_s:.0f} s (target: at most {TARGET_LARGE_S} s)"
-        yield _target("large_state_s", taken_s, TARGET_LARGE_S, taken_s <= TARGET_LARGE_S, words)
-    yield _of_memory("manager_peak_mib", state)
-
-
-def _of_data_set(state: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    failed, requests, name = state["failed_requests"] + state["unsent_requests"], state["requests"], state["data_set"]
-    words = f"with the data set {name}, {failed} of {requests} requests failed or could not be sent (target: 0)"
-    yield _target("data_set_failed_requests", failed, 0, failed == 0, words)
-    wanted = list(DATA_SET_KINDS)
-    kinds = [row["kind"] for row in state["recoveries"] if row["is_complete"]]
-    words = f"complete recoveries with the data set: {', '.join(kinds) or 'none'} (target: {', '.join(wanted)})"
-    yield _target("data_set_complete_recoveries", len(kinds), len(wanted), kinds == wanted, words)
-    yield _of_memory("data_set_manager_peak_mib", state)
-    if "checkpoint" in state:
-        yield _of_states("data_set_states", state["checkpoint"]["digests"], len(state["served_at_start"]))
 
 
 def _of_growth(growth: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

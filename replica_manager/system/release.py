@@ -9,7 +9,6 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
     "libvirt": ("libvirt",),
     "bench": ("matplotlib",),
     "rubis": ("gunicorn", "pymysql", "psycopg"),
-    "agreement-bench": ("pysyncobj",),
     "fabric": ("grpc", "fabric_protos"),
     "fast": ("uvloop",),
 }

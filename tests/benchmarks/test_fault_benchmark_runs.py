@@ -18,18 +18,12 @@ pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(300)]
 def test_a_short_run_measures_a_lie_and_a_crash_and_leaves_nothing_behind(tmp_path: Path) -> None:
     """Every sample is the worst case: the helper lagged by `U_max - 1` updates, and applied them first."""
     words = ["bench", "faults", "--driver", "subprocess", "--quick", "--size", "10", "--directory", str(tmp_path)]
-    parts = ["--part", "wake-up", "--part", "latency", "--part", "throughput"]
+    parts = ["--part", "latency", "--part", "throughput"]
     done = CliRunner().invoke(spare, [*words, "--fault", "lie", *parts])
     assert done.exit_code == 0, done.output
     report = json.loads((tmp_path / "report.json").read_text())
     assert {"commit", "command", "load_average", "load_average_after", "steal_percent"} <= report.keys()
-    assert [row["action"] for row in report["wake_up"]] == ["suspend", "resume"]
-    assert all(len(row["samples_ms"]) == 50 and 0 < row["median_ms"] <= row["p90_ms"] for row in report["wake_up"])
-    assert all(row["low_ms"] <= row["median_ms"] <= row["high_ms"] for row in report["wake_up"])
     assert [row["fault"] for row in report["latency"]] == ["lie"]
-    assert [(row["service"], row["updates_max"], len(row["samples_ms"])) for row in report["alone"]] == [
-        ("key-value", 10, 3)
-    ]
     for row in report["latency"]:
         worst = [sample for sample in row["all_samples"] if sample["is_worst_case"]]
         assert row["samples"] == len(worst) >= 1, row

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from benchmarks.faults.plots import latency_lines, plot_report
-from benchmarks.faults.run import FaultSettings, cell_plan, client_targets, summary_lines, targets, time_left_s
+from benchmarks.faults.run import FaultSettings, cell_plan, client_targets, summary_lines, targets
 from benchmarks.harness.cell import cell_text
 from replica_manager.config.loader import load
 
@@ -45,8 +45,6 @@ def document() -> dict[str, Any]:
     """Return a report with everything in it."""
     outage = {"outage": "killed", "server": 0, "without_service_ms": 1.0, "longest_latency_ms": 2.0}
     return {
-        "wake_up": [{"action": "suspend", "median_ms": 2.25, "low_ms": 2.0, "high_ms": 2.5, "p90_ms": 3.5}],
-        "alone": [{"service": "key-value", "updates_max": 100, "median_ms": 12.5, "samples_ms": [12.5]}],
         "latency": [row(50.0), row(70.0, 200), row(500.0, service="rubis"), row(30.0, mode="running")],
         "throughput": throughput(0),
         "outages": [{**outage, "failed_requests": 0, "unsent_requests": 0}, {"outage": "cut", "void": "not in time"}],
@@ -75,27 +73,11 @@ def test_throughput_that_never_comes_back_misses_its_target() -> None:
     assert [target["is_met"] for target in targets({"latency": [], "throughput": throughput(900)})] == [True]
 
 
-def test_a_domain_has_to_sleep_and_to_wake_up_in_five_milliseconds() -> None:
-    rows = [{"action": "suspend", "median_ms": 5.0}, {"action": "resume", "median_ms": 5.1}]
-    found = targets({"latency": [], "wake_up": rows})
-    assert [(target["name"], target["is_met"]) for target in found] == [
-        ("suspend: median ms", True),
-        ("resume: median ms", False),
-    ]
-
-
-def test_time_left_follows_the_steps_so_far() -> None:
-    assert time_left_s(1, 4, 10.0) == 30.0
-    assert time_left_s(4, 4, 10.0) == 0.0
-
-
 def test_the_summary_has_a_line_for_everything_that_was_measured() -> None:
     text = "\n".join(summary_lines({**document(), "bars": targets(document())}))
     for words in (
-        "suspend a domain: median 2.2 ms (2.0 to 2.5), p90 3.5 ms",
-        "reached: suspend: median ms 2.25, target 5",
-        "key-value  lie   suspended    100     50.0     50.0     12.5         1   round 3",
-        "key-value  lie   suspended    200     70.0     70.0        -",
+        "key-value  lie   suspended    100     50.0     50.0         1   round 3",
+        "key-value  lie   suspended    200     70.0     70.0",
         "saturation 200/s",
         "killed  server 0",
         "not measured: not in time",

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.harness.environment import PROJECT
 
-OPTIONAL = "matplotlib flask jinja2 werkzeug gunicorn waitress pymysql psycopg psycopg2 grpc pysyncobj uvloop tests"
+OPTIONAL = "matplotlib flask jinja2 werkzeug gunicorn waitress pymysql psycopg psycopg2 grpc uvloop tests"
 MODULES = (
     "benchmarks.commands.bench",
     "benchmarks.commands.chaos",

@@ -23,17 +23,11 @@ def samples(speeds: dict[str, float]) -> dict[Series, list[Sample]]:
 
 
 def test_the_null_request_is_judged_and_the_null_write_is_reported() -> None:
-    found = {one.figure: one for one in null_figures(samples({"spare": 25, "unreplicated": 100, "0.1.0": 20}), "spare")}
+    found = {one.figure: one for one in null_figures(samples({"spare": 25, "unreplicated": 100}), "spare")}
     assert {name: (one.value, one.reached) for name, one in found.items() if one.goal} == {
         "null request, 64 clients, throughput, spare / unreplicated": (0.25, True),
-        "null request, 1 client, median latency, spare / 0.1.0": (0.8, False),
     }
     assert found["null write, 64 clients, throughput, spare / unreplicated"].value == 0.125
-
-
-def test_without_the_release_its_target_is_reported_as_not_measured() -> None:
-    found = null_figures(samples({"spare": 25, "unreplicated": 100}), "spare")
-    assert [one.note for one in found if "0.1.0" in one.figure] == ["not measured: it needs a checkout, and --release"]
 
 
 def test_the_gain_of_the_compiled_modules_has_no_target() -> None:
@@ -52,13 +46,13 @@ def test_plain_python_is_not_compared_with_itself(tmp_path: Path, monkeypatch: p
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_run_measures_reads_and_writes_of_three_systems(tmp_path: Path) -> None:
+def test_a_run_measures_reads_and_writes_of_both_systems(tmp_path: Path) -> None:
     words = ["--directory", str(tmp_path), "--rounds", "1", "--session-s", "1", "--memory-requests", "0"]
     done = CliRunner().invoke(spare, ["bench", "null", *words])
     assert done.exit_code == 0, done.output
     report = json.loads((tmp_path / "report.json").read_text())
     for rows in (report["runs"], report["write_runs"]):
-        assert {row["system"] for row in rows} == {"spare", "unreplicated", "0.1.0"}
+        assert {row["system"] for row in rows} == {"spare", "unreplicated"}
         assert all(row["throughput_rps"] > 0 == row["failed_requests"] for row in rows)
     assert report["write_replication"]["spare"]["votes_per_request"] >= 2
-    assert [one["rounds"] for one in report["figures"]] == [1] * 8
+    assert [one["rounds"] for one in report["figures"]] == [1] * 4

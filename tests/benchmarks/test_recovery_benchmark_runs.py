@@ -46,7 +46,8 @@ def bench(directory: Path, *words: str) -> dict[str, Any]:
 def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_path: Path) -> None:
     """At half of the saturation throughput, and then one more at saturation."""
     words = ("--part", "load", "--recoveries", "2", "--interval-s", "3", "--saturation-s", "2", "--users", "8")
-    found = bench(tmp_path, *words)["load"]
+    printed = bench(tmp_path, *words)
+    found = printed["load"]
     assert found["load_rps"] == pytest.approx(found["saturation_rps"] / 2, abs=0.1)
     assert found["half"]["failed_requests"] == 0 < found["half"]["requests"]
     first, second = found["half"]["recoveries"]
@@ -61,21 +62,7 @@ def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_p
     assert found["served_at_start"] == ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
     assert not set(found["checkpoint"]["digests"]) & set(found["served_at_start"])
     assert {file.name for file in tmp_path.glob("*.png")} == {"recoveries.png", "recovery.png", "saturated.png"}
-    assert bench(tmp_path, *words)["load"] == found, "the same command measures nothing twice"
-    printed = json.loads(CliRunner().invoke(spare, [*WORDS, "--directory", str(tmp_path), *words, "-o", "json"]).stdout)
     assert (printed["failed_requests"], printed["load_rps"], len(printed["recoveries"])) == (0, found["load_rps"], 2)
-
-
-def test_a_recovery_with_many_values_reports_its_phases_and_the_managers_memory(tmp_path: Path) -> None:
-    found = bench(tmp_path, "--part", "large-state", "--values", "1000")["large_state"]
-    assert found["state_bytes"] == 1000 * 4096
-    assert list(found["stream_s"]) == ["take", "vote", "transfer", "set"]
-    assert all(0 <= begin_s <= end_s for begin_s, end_s in found["stream_s"].values())
-    assert tuple(found["phases_s"]) == PHASES
-    for server in ("manager 0", "manager 1"):
-        assert found["manager_peak_bytes"][server] >= found["manager_peak_bytes_when_filled"][server] > 10_000_000
-    again = bench(tmp_path, "--part", "large-state", "--values", "1000", "--fresh")["large_state"]
-    assert again["began_us"] > found["ended_us"]
 
 
 def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
@@ -107,34 +94,17 @@ def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_writ
     assert not (tmp_path / "generated-state").exists()
 
 
-@pytest.mark.db
-@pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
-def test_a_data_set_is_recovered_both_ways_while_users_continue(tmp_path: Path) -> None:
-    """The tiny one here: how long it takes is not looked at."""
-    found = bench(tmp_path, "--part", "data-set", "--data-set", "tiny", "--interval-s", "1")["data_set"]
-    assert [row["kind"] for row in found["recoveries"]] == ["lightweight", "resilient"]
-    for row in found["recoveries"]:
-        assert tuple(row["phases_s"]) == PHASES
-        assert 0 < row["state_bytes_at_most"] == row["parts"] * row["part_bytes"]
-        assert row["latency_ms"]["p50"] > 0
-        assert all(count > 0 for count in row["peer_bytes"].values())
-    assert found["failed_requests"] == 0 < found["requests"]
-    assert len(found["checkpoint"]["digests"]) == 4
-    assert (tmp_path / "data-set.png").exists()
-
-
 def test_after_ctrl_c_nothing_is_left(tmp_path: Path) -> None:
-    """In the middle of writing more values than anybody has time for."""
     words = [sys.executable, "-P", "-m", "replica_manager", *WORDS, "--directory", str(tmp_path)]
     with subprocess.Popen(
-        [*words, "--part", "large-state", "--values", "1000000"], stderr=subprocess.PIPE, text=True, cwd=ROOT
+        [*words, "--part", "growth", "--state-mib", "2"], stderr=subprocess.PIPE, text=True, cwd=ROOT
     ) as process:
         assert process.stderr is not None
-        assert any("of 1000000 values" in line for line in process.stderr)
+        assert any("generating a state" in line for line in process.stderr)
         process.send_signal(signal.SIGINT)
         _, complaints = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == ExitCode.INTERRUPTED, complaints
-    assert not parse((tmp_path / "samples.jsonl").read_bytes()).samples, "half a part is none"
+    assert not parse((tmp_path / "rounds/samples.jsonl").read_bytes()).samples, "half a part is none"
     config = load(tmp_path / "cell.toml")
     assert not has_leftovers(CellPaths.of(config), LoopbackNetwork())
     assert not Path(config.cell.state_dir).exists()

@@ -11,7 +11,7 @@ from benchmarks.recovery.plots import plot_report
 from benchmarks.recovery.run import summary_lines
 from benchmarks.recovery.session import series
 from benchmarks.recovery.single import throttled
-from benchmarks.recovery.targets import MIB, headline, targets
+from benchmarks.recovery.targets import headline, targets
 
 SECOND = 1_000_000
 DOMAINS = ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
@@ -45,14 +45,6 @@ def load_series(rows: list[dict[str, Any]], failed: int = 0) -> dict[str, Any]:
 def document(**half: Any) -> dict[str, Any]:
     """Return a report with everything in it."""
     rows = [recovery(1, 10), recovery(2, 70, throughput_ratio=0.9, slowest_reply_ms=1_500.0)]
-    state = {
-        "state_bytes": 256 * MIB,
-        "duration_s": 500.0,
-        "is_complete": True,
-        "phases_s": dict.fromkeys(PHASES, 100.0),
-        "stream_s": {"take": (0.0, 99.0), "vote": (1.0, 100.0)},
-        "manager_peak_bytes": {"manager 0": 200 * MIB, "manager 1": 180 * MIB},
-    }
     return {
         "settings": {"session": {"recoveries": 2}},
         "load": {
@@ -64,30 +56,7 @@ def document(**half: Any) -> dict[str, Any]:
             "left_of_them": [],
             "saturated": load_series([recovery(3, 20)]),
         },
-        "large_state": state,
     }
-
-
-def with_data_set(**values: Any) -> dict[str, Any]:
-    """Return a report of the part `data-set` alone."""
-    more = {
-        "parts": 894,
-        "part_bytes": 256 << 10,
-        "peer_bytes": {"manager 0": 3 * MIB, "manager 1": MIB},
-        "manager_cpu_s": {"manager 0": 1.5, "manager 1": 2.0},
-        "latency_before_ms": {"p50": 40.0},
-        "latency_ms": {"p50": 90.0},
-    }
-    rows = [recovery(1, 10, **more), recovery(2, 70, kind="resilient", **more)]
-    found = {
-        **load_series(rows),
-        "data_set": "small",
-        "rate_rps": 5.0,
-        "served_at_start": DOMAINS,
-        "manager_peak_bytes": {"manager 0": 63 * MIB, "manager 1": 61 * MIB},
-        "checkpoint": {"point": 9, "digests": dict.fromkeys(DOMAINS, "ab")},
-    }
-    return {"settings": {"session": {"recoveries": 2}}, "data_set": {**found, **values}}
 
 
 def missed(report: dict[str, Any], driver: str = "libvirt") -> list[str]:
@@ -97,7 +66,7 @@ def missed(report: dict[str, Any], driver: str = "libvirt") -> list[str]:
 
 def test_a_good_run_meets_every_target() -> None:
     assert missed(document()) == []
-    assert len(targets(document(), "libvirt")) == 9
+    assert len(targets(document(), "libvirt")) == 6
 
 
 def test_the_worst_recovery_counts() -> None:
@@ -136,64 +105,8 @@ def test_the_cell_at_the_end_has_targets_too(digests: dict[str, str], left: list
     assert missed(report) == [target]
 
 
-@pytest.mark.parametrize(
-    ("state", "target"),
-    [
-        ({"is_complete": False}, "large_state_complete"),
-        ({"duration_s": 600.1}, "large_state_s"),
-        ({"manager_peak_bytes": {"manager 0": 10 * MIB, "manager 1": 251 * MIB}}, "manager_peak_mib"),
-    ],
-)
-def test_a_large_state_has_targets_for_time_and_memory(state: dict[str, Any], target: str) -> None:
-    report = document()
-    report["large_state"] |= state
-    assert missed(report) == [target]
-
-
-def test_recoveries_with_a_data_set_have_targets_that_do_not_depend_on_the_machine() -> None:
-    names = [target["name"] for target in targets(with_data_set(), "libvirt")]
-    assert names == [
-        "data_set_failed_requests",
-        "data_set_complete_recoveries",
-        "data_set_manager_peak_mib",
-        "data_set_states",
-    ]
-    assert missed(with_data_set()) == []
-
-
-@pytest.mark.parametrize(
-    ("values", "target"),
-    [
-        ({"failed_requests": 1}, "data_set_failed_requests"),
-        ({"recoveries": [recovery(1, 10)]}, "data_set_complete_recoveries"),
-        ({"recoveries": [recovery(1, 10), recovery(2, 70)]}, "data_set_complete_recoveries"),
-        (
-            {"recoveries": [recovery(1, 10), recovery(2, 70, kind="resilient", is_complete=False)]},
-            "data_set_complete_recoveries",
-        ),
-        ({"manager_peak_bytes": {"manager 0": 251 * MIB}}, "data_set_manager_peak_mib"),
-        ({"checkpoint": {"digests": {**dict.fromkeys(DOMAINS, "ab"), "s1.g1": "cd"}}}, "data_set_states"),
-        ({"checkpoint": {"digests": {"s0.g1": "ab"}}}, "data_set_states"),
-    ],
-)
-def test_each_target_of_the_data_set_is_missed_alone(values: dict[str, Any], target: str) -> None:
-    assert missed(with_data_set(**values)) == [target]
-
-
-def test_the_summary_describes_the_data_set() -> None:
-    report = with_data_set()
-    text = "\n".join(summary_lines({**report, "bars": targets(report, "subprocess")}))
-    for words in (
-        "the data set small, 5 requests/s; managers up to 63 MiB",
-        "  resilient   894 parts of 256 KiB, 4.0 MiB between servers, CPU of managers 3.5 s, replies p50 40 ms before,",
-        "reached: complete recoveries with the data set: lightweight, resilient (target: lightweight, resilient)",
-    ):
-        assert words in text
-
-
 def test_child_processes_have_no_target_for_times_and_rates() -> None:
     slow = document(throughput_ratio=0.1, slowest_reply_ms=9_000.0)
-    slow["large_state"]["duration_s"] = 900.0
     assert missed(slow, "subprocess") == []
 
 
@@ -221,7 +134,6 @@ def test_the_summary_has_a_line_for_every_recovery_and_a_sentence_for_every_targ
         "  saturated ",
         "MISSED: the slowest reply during a recovery took 2500 ms (target: at most 2000 ms)",
         "reached: left of the 4 initial domains, including disks: nothing (target: nothing)",
-        "a state of 256 MiB: 500.0 s (boot 100.0,",
     ):
         assert words in text
 
@@ -235,14 +147,8 @@ def test_the_pictures_are_written_beside_the_report(tmp_path: Path) -> None:
     assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
 
 
-@pytest.mark.slow
-@pytest.mark.long
-def test_the_recoveries_with_a_data_set_are_drawn_as_one_picture(tmp_path: Path) -> None:
-    assert [file.name for file in plot_report(with_data_set(), tmp_path)] == ["data-set.png"]
-
-
 def test_a_report_without_load_has_no_picture(tmp_path: Path) -> None:
-    assert plot_report({"large_state": document()["large_state"]}, tmp_path) == []
+    assert plot_report({"growth": {}}, tmp_path) == []
 
 
 def test_progress_is_reported_when_the_stage_changes() -> None:

@@ -19,5 +19,5 @@ def test_every_kind_of_process_counts_on_both_sides(directory, catalog):
     for _, _, sample in report["samples"]:
         assert all(sample["cpu_ms_by_role"][role] > 0 for role in ("front", "server", "active"))
         assert sample["disk_kib"] > 4
-    assert sum(row["figure"].endswith("this / other") for row in report["figures"]) == 2
+    assert sum(row["figure"].endswith("this / other") for row in report["figures"]) == 3
     assert not (directory / "this").exists()

@@ -1,15 +1,14 @@
 """Samples as a run would have them, without any system: every mode uses what its table here says."""
 
-from dataclasses import replace
 from typing import Any
 
 import msgspec
 
 from benchmarks.evaluation.matrix import LoadWork, plan
 from benchmarks.evaluation.profile import QUICK, Profile
-from benchmarks.evaluation.samples import IDLE_RECOVERY, ComponentUse, LoadSample, Refresh
+from benchmarks.evaluation.samples import ComponentUse, LoadSample, Refresh
 
-PROFILE = replace(QUICK, parts=("load", "scaling", "updates"))
+PROFILE = QUICK
 CPU = {"alone": 1.0, "crash": 2.0, "appbft": 3.0, "spare": 2.02}
 WRITES = {"alone": 100, "crash": 200, "appbft": 300, "spare": 280}
 PRIVATE = {"alone": 0, "crash": 1000, "appbft": 2000, "spare": 1010}
@@ -48,8 +47,6 @@ def samples_of(profile: Profile) -> dict[str, Any]:
             if isinstance(point.work, LoadWork):
                 drift = 1.0 + point.work.round
                 found[point.key] = msgspec.to_builtins(sample_of(point.work, drift))
-            elif point.key.startswith(IDLE_RECOVERY):
-                found[point.key] = {"duration_s": 42.0}
             else:
-                found[point.key] = {"batch": 100, "request_ms": 8.0, "single_update_ms": 1.0, "batch_update_ms": 0.2}
+                found[point.key] = {"duration_s": 42.0}
     return found

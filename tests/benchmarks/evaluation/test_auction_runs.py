@@ -1,22 +1,18 @@
-"""The auction site at native speed: alone and in a cell, under its users, and what its updates cost."""
+"""The auction site at native speed: alone and in a cell, under its users."""
 
 import os
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
-from benchmarks import refresh_costs
 from benchmarks.evaluation.load_run import measure
 from benchmarks.evaluation.matrix import LoadWork, reference_key
 from benchmarks.evaluation.profile import QUICK, Load
 from benchmarks.evaluation.services import Service, prepared
 from benchmarks.evaluation.systems import Place, running
-from benchmarks.evaluation.update_cost import update_cost
-from benchmarks.harness.native_rubis import NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.rubis_adapter.replicas import NEEDS
 from tests.tiers import release
@@ -76,23 +72,3 @@ def test_users_are_served_and_every_process_of_a_domain_is_counted(
     assert sum(sample.public_bytes.values()) > 1000 * sample.requests
     assert len(sample.series) > 5
     assert other.series == []
-
-
-@pytest.fixture(scope="module")
-def rubis() -> Iterator[NativeRubis]:
-    with native_rubis(DatabaseKind.MARIADB) as made:
-        yield made
-
-
-def test_a_passive_replica_reads_less_when_it_is_warm_and_logs_less_in_one_batch(rubis: NativeRubis) -> None:
-    (costs,) = refresh_costs.measure(rubis, rounds=1, batch=4, report=print)
-    assert costs["cold"].pages_read > costs["warm"].pages_read
-    assert costs["warm"].redo_bytes > costs["warm, one batch"].redo_bytes > 0
-
-
-def test_a_round_times_as_many_updates_singly_as_in_batches(rubis: NativeRubis) -> None:
-    with update_cost(rubis) as cost, mock.patch.object(cost, "_apply", wraps=cost._apply) as apply:
-        row = cost.round(20, 2)
-    assert [len(call.args[0]) for call in apply.call_args_list] == [1] * 40 + [20] * 2
-    assert all(change.update for call in apply.call_args_list for change in call.args[0])
-    assert min(row["request_ms"], row["single_update_ms"], row["batch_update_ms"]) > 0

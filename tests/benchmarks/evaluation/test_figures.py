@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from benchmarks.evaluation.figures import figures
 from benchmarks.evaluation.load_figures import RoundLoad, per_request, private_bytes, ratios, sums
 from benchmarks.evaluation.matrix import LoadWork, plan
-from benchmarks.evaluation.profile import QUICK
 from benchmarks.evaluation.samples import LoadSample
 from benchmarks.evaluation.tables import report_text
 from benchmarks.harness.figure import ROUNDS_MIN, Figure, at_least, at_most, figure_of
@@ -43,8 +42,6 @@ def test_ratios_are_those_of_rounds_so_that_drift_cancels_out() -> None:
     assert found["disk writes with the agreement's logs, SPARE / CRASH"].value == pytest.approx(1.067, abs=0.001)
     assert found["CPU of a passive / an active domain"].reached is True
     assert found["failed or lost requests in any of this"].reached is True
-    assert found["update in a batch / update alone"].value == 0.2
-    assert found["executing a request / applying its update in a batch"].value == 40
     assert not any("energy" in name for name in found), "this machine does not report it"
 
 
@@ -71,12 +68,6 @@ def test_each_data_set_has_its_own_figures() -> None:
     assert found["proactive recovery of the idle cell spare-rubis-small-f1-u100, s"].value == 42
 
 
-def test_a_refresh_counts_without_the_databases_own_time_and_small_ones_do_not_count() -> None:
-    (one,) = [one for one in figures(PROFILE, samples_of(PROFILE)) if one.figure.startswith("refresh")]
-    assert one.value == 50.0 - 100 * 0.2
-    assert one.reached is True
-
-
 def test_cost_against_f_is_a_ratio_to_the_smallest_f_of_the_same_mode() -> None:
     found = by_name(figures(PROFILE, samples_of(PROFILE)))
     assert found["private network per request, SPARE, f = 3 / f = 1"].value == 3.0
@@ -91,7 +82,7 @@ def test_every_target_is_reported_even_if_it_was_not_measured() -> None:
     """For example, the public network cannot be measured without root."""
     every = samples_of(PROFILE)
     wanted = goals(figures(PROFILE, every))
-    assert len(wanted) == 19
+    assert len(wanted) == 16
     first_round = {key: sample for key, sample in every.items() if "round-0" in key and "appbft" not in key}
     for sample in every.values():
         if "public_bytes" in sample:
@@ -109,13 +100,7 @@ def test_every_target_is_reported_even_if_it_was_not_measured() -> None:
 
 
 def test_targets_of_unselected_parts_are_not_reported() -> None:
-    assert set(goals(figures(replace(PROFILE, parts=("growth",)), {}))) == {"failed or lost requests in any of this"}
-    assert len(goals(figures(QUICK, {}))) == 23
-
-
-def test_goals_for_batches_of_a_hundred_do_not_judge_others() -> None:
-    found = goals(figures(replace(PROFILE, batches=(500,)), {}))
-    assert not any("update in a batch / update alone" in name or "refresh" in name for name in found)
+    assert set(goals(figures(replace(PROFILE, parts=("scaling",)), {}))) == {"failed or lost requests in any of this"}
 
 
 def test_with_too_few_rounds_a_figure_is_reported_without_a_verdict() -> None:
@@ -171,40 +156,6 @@ def test_goals_are_on_their_side_and_the_bound_itself_is_reached() -> None:
     assert not at_most(1).is_reached_by(1.01)
     assert at_least(1).is_reached_by(1)
     assert not at_least(1).is_reached_by(0.99)
-
-
-def documents(kind: str) -> dict[str, Any]:
-    """Reports of the other benchmarks, as far as figures read them."""
-    samples = [{"is_worst_case": True, "timeline": {"latency_ms": 30.0 + n}} for n in range(7)]
-    samples.append({"is_worst_case": False, "timeline": {"latency_ms": 999.0}})
-    row = {
-        "fault": "lie",
-        "service": "key-value",
-        "updates_max": 100,
-        "passive_mode": "suspended",
-        "all_samples": samples,
-    }
-    run = {"load": "half", "first_second_share": 0.9, "recovered_ms": 0, "failed_requests": 0, "unsent_requests": 0}
-    lost = {**run, "recovered_ms": None, "failed_requests": 2, "unsent_requests": 100}
-    recovery = {"throughput_ratio": 0.9, "duration_s": 5.0, "slowest_reply_ms": 80.0}
-    half = {"recoveries": [recovery] * 3, "failed_requests": 1, "unsent_requests": 10}
-    return {
-        "faults/latency/suspended-u100-lie": {"latency": [row]},
-        "faults/crash": {"latency": [], "throughput": {"runs": [run] * 3 + [lost] * 4}},
-        "recovery/0": {"load": {"half": half, "saturated": {**half, "recoveries": [], "failed_requests": 0}}},
-    }
-
-
-def test_reports_of_the_other_benchmarks_become_figures() -> None:
-    found = by_name(figures(PROFILE, documents("all")))
-    latency = found["handling a lie, key-value, batch 100, passive suspended, ms"]
-    assert (latency.value, latency.reached, latency.rounds) == (33.0, True, 7)
-    assert found["throughput in the first second after a crash / before it, half load"].reached is True
-    recovered = found["until 80 % of the throughput is there after a crash, half load, ms"]
-    assert recovered.reached is False, "in most runs it did not come back"
-    assert found["proactive recovery of all servers, s"].value == 5.0
-    failed = found["failed or lost requests in any of this"]
-    assert (failed.value, failed.reached) == (4 * 102 + 11 + 10, False), "with what was due and never sent"
 
 
 # -- intervals -------------------------------------------------------------------------------------------------
@@ -280,7 +231,7 @@ def test_the_table_warns_when_the_sources_were_changed_during_the_run() -> None:
 
 
 def test_results_are_plain_json() -> None:
-    found = figures(PROFILE, {**samples_of(PROFILE), **documents("all")})
+    found = figures(PROFILE, samples_of(PROFILE))
     rows = json.loads(json.dumps([asdict(one) for one in found]))
     assert all({"figure", "value", "low", "high", "goal", "reached"} <= row.keys() for row in rows)
     assert all(row["low"] <= row["value"] <= row["high"] for row in rows if row["value"] is not None)

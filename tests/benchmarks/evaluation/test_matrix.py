@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from benchmarks.evaluation.matrix import LoadWork, Point, SystemKey, UpdateWork, plan, reference_key
+from benchmarks.evaluation.matrix import LoadWork, Point, SystemKey, plan, reference_key
 from benchmarks.evaluation.profile import FULL, MODES, PROFILES, QUICK, Load, Profile, adjusted
 from benchmarks.harness.statistics import balanced_orders, interleaved
 
@@ -40,9 +40,6 @@ def test_keys_are_the_same_in_every_process_and_say_what_was_measured() -> None:
     assert "spare-rubis-tiny-f1-u100/40-think-0.1/round-6" in keys
     assert "alone-rubis-tiny-f0/16-saturated/round-0" in keys
     assert "scaling/appbft-key-value-f3/16-saturated/round-0" in keys
-    assert "updates/tiny/round-0" in keys
-    assert "faults/latency/suspended-u100-lie" in keys
-    assert {"faults/crash", "recovery/0"} <= set(keys)
 
 
 @pytest.mark.parametrize("count", range(1, 10))
@@ -113,7 +110,6 @@ def test_the_key_value_service_has_no_think_time_and_no_database() -> None:
     assert all(work.load.is_saturating for work in load_works(profile))
     writing = load_works(replace(profile, parts=("load",)))
     assert all(work.update_bytes for work in writing), "or passive domains would never be refreshed"
-    assert not any(isinstance(point.work, UpdateWork) for point in every_point(profile))
     assert reference_key(profile, "spare").data_set == ""
 
 
@@ -126,13 +122,6 @@ def test_virtual_machines_have_the_data_set_of_their_images_and_are_not_compared
 def test_without_any_system_there_is_nothing_to_measure() -> None:
     profile = replace(adjusted(QUICK, driver="libvirt", modes=("alone",)), parts=("load", "scaling"))
     assert every_point(profile) == []
-
-
-@pytest.mark.parametrize("profile", PROFILES.values(), ids=lambda profile: profile.name)
-def test_updates_are_applied_in_batches_as_large_as_those_of_the_cells(profile: Profile) -> None:
-    """Their time is subtracted from that of a refresh, and the larger a batch the less an update takes."""
-    works = [point.work for point in every_point(profile) if isinstance(point.work, UpdateWork)]
-    assert {work.batch for work in works} == {reference_key(profile, "spare").batch}
 
 
 def test_one_session_of_spare_is_recorded_over_time() -> None:

@@ -73,8 +73,8 @@ def test_a_service_that_writes_nothing_has_its_pictures_without_a_complaint(tmp_
 
 
 def test_pictures_of_an_earlier_run_do_not_stay_among_the_new_ones(tmp_path: Path) -> None:
-    """Plots of the other benchmarks are removed too. Unrelated files stay."""
-    for name in ("latency.png", "recovery.png", "mine.png"):
+    """Unrelated files stay."""
+    for name in ("scaling.png", "cpu-time.png", "mine.png"):
         (tmp_path / name).touch()
     remove_plots(tmp_path)
     files = plot_all(LOAD, samples_of(LOAD), tmp_path)

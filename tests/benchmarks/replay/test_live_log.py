@@ -31,7 +31,6 @@ pytestmark = [
 ]
 
 SETTINGS = LiveSettings(clients=20, requests=1000, first_checkpoint_requests=150)
-"""`make replay` records 5,000 requests."""
 
 
 @pytest.fixture(scope="module")

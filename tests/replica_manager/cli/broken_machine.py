@@ -177,7 +177,7 @@ def import_everything() -> None:
     """Commands import what they need when they run; once here is far cheaper than in every fork."""
     for package in (replica_manager, images, benchmarks):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if not re.search(r"__main__|plot|panels|pysyncobj|\.recipes\.", module.name):
+            if not re.search(r"__main__|plot|panels|\.recipes\.", module.name):
                 importlib.import_module(module.name)
     gc.freeze()
 

@@ -1,7 +1,7 @@
 """A closed-loop load: a fixed number of requests is in flight, and each acknowledgement triggers the next request.
 
-Run it with `python -m benchmarks.replicated_logs.load`. It prints one JSON document. All requests share one connection,
-because all three protocols multiplex requests, unless `--connections` asks for more.
+Run it with `python -m benchmarks.etcd.load`. It prints one JSON document. The requests in flight are spread over the
+`--connections`, because both protocols multiplex requests.
 
 The etcd client uses gRPC. etcd's JSON gateway would be simpler, but it is a proxy inside etcd. With 128 requests of
 1 KiB in flight, it raises the CPU time per request from 75 to 175 µs, which would distort the comparison.
@@ -19,10 +19,9 @@ from functools import partial
 from itertools import count
 from typing import Any, Protocol, Self, cast
 
+from benchmarks.etcd.messages import PutConnection
 from benchmarks.harness.load.pacing import ClosedLoop
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.replicated_logs.etcd_messages import PutConnection
-from benchmarks.replicated_logs.member_protocol import MessageReader, encode
 from exec_wrapper.examples.key_value_commands import OK, encode_set
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.identifiers import ClientId
@@ -31,14 +30,14 @@ from replica_manager.system import event_loop
 
 REQUEST_TIMEOUT_S = 60.0
 KEY = b"bench/%d"
-"""In a key-value store, each slot writes its own key."""
+"""Each request in flight has a slot, and each slot its own key."""
 
 
-class LogClient(Protocol):
+class StoreClient(Protocol):
     """A connection to the leader."""
 
-    async def append(self, slot: int, payload: bytes) -> None:
-        """Append `payload` to the log and wait for the acknowledgement. `slot` identifies the request in flight.
+    async def put(self, slot: int, payload: bytes) -> None:
+        """Write `payload` to the key of `slot`, and wait for the acknowledgement.
 
         Raises:
             LoadFailed: the request was refused, or the connection was lost.
@@ -48,8 +47,15 @@ class LogClient(Protocol):
         """Close the connection."""
 
 
-class _Connection(asyncio.Protocol):
-    """The TCP connection of a `LogClient`."""
+class EtcdClient(asyncio.Protocol):
+    """A `StoreClient` that sends puts to etcd over gRPC."""
+
+    def __init__(self) -> None:
+        """Create an unconnected client. Use `connect` to get a connected one."""
+        self._connection = PutConnection()
+        self._waiting: dict[int, asyncio.Future[None]] = {}
+        self._loop = asyncio.get_running_loop()
+        self._is_flush_due = False
 
     @classmethod
     async def connect(cls, host: str, port: int) -> Self:
@@ -62,51 +68,6 @@ class _Connection(asyncio.Protocol):
 
     async def close(self) -> None:
         self._transport.close()
-
-
-class MemberClient(_Connection):
-    """A `LogClient` for SPARE and PySyncObj, using `member_protocol`."""
-
-    def __init__(self) -> None:
-        """Create an unconnected client. Use `connect` to get a connected one."""
-        self._reader = MessageReader()
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._requests: list[bytes] = []
-        self._loop = asyncio.get_running_loop()
-
-    def connection_lost(self, _error: Exception | None) -> None:
-        """Fail all requests in flight."""
-        for future in self._waiting.values():
-            if not future.done():
-                future.set_exception(LoadFailed("the member closed the connection"))
-
-    def data_received(self, data: bytes) -> None:
-        """Complete the requests whose replies have arrived."""
-        for number, body in self._reader.feed(data):
-            self._waiting.pop(number).set_result(body)
-
-    async def append(self, slot: int, payload: bytes) -> None:
-        self._waiting[slot] = future = self._loop.create_future()
-        if not self._requests:
-            self._loop.call_soon(self._flush)
-        self._requests.append(encode(slot, payload))
-        if await future:
-            raise LoadFailed("the member refused a request")
-
-    def _flush(self) -> None:
-        requests, self._requests = self._requests, []
-        self._transport.write(b"".join(requests))
-
-
-class EtcdClient(_Connection):
-    """A `LogClient` that sends puts to etcd over gRPC."""
-
-    def __init__(self) -> None:
-        """Create an unconnected client. Use `connect` to get a connected one."""
-        self._connection = PutConnection()
-        self._waiting: dict[int, asyncio.Future[None]] = {}
-        self._loop = asyncio.get_running_loop()
-        self._is_flush_due = False
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail all requests in flight."""
@@ -125,7 +86,7 @@ class EtcdClient(_Connection):
         # After the clients that have just been answered, so that their next requests share one write.
         self._flush_soon()
 
-    async def append(self, slot: int, payload: bytes) -> None:
+    async def put(self, slot: int, payload: bytes) -> None:
         if self._transport.is_closing():
             raise LoadFailed("etcd closed the connection")
         self._waiting[self._connection.put(KEY % slot, payload)] = future = self._loop.create_future()
@@ -144,7 +105,7 @@ class EtcdClient(_Connection):
 
 
 class CellClient:
-    """A `LogClient` that sets keys in a cell's key-value service. Each slot has its own client id."""
+    """A `StoreClient` that sets keys in a cell's key-value service. Each slot has its own client id."""
 
     def __init__(self, connection: FramedClient) -> None:
         self._connection = connection
@@ -155,7 +116,7 @@ class CellClient:
         """Return a client that is connected to a server."""
         return cls(await FramedClient.connect(host, port))
 
-    async def append(self, slot: int, payload: bytes) -> None:
+    async def put(self, slot: int, payload: bytes) -> None:
         if slot not in self._sessions:
             self._sessions[slot] = await self._connection.open_client(), count(1)
         client, numbers = self._sessions[slot]
@@ -167,30 +128,25 @@ class CellClient:
         self._connection.close()
 
 
-CLIENTS: dict[str, type[MemberClient | EtcdClient | CellClient]] = {
-    "member": MemberClient,
-    "etcd": EtcdClient,
-    "cell": CellClient,
-}
+CLIENTS: dict[str, type[EtcdClient | CellClient]] = {"etcd": EtcdClient, "cell": CellClient}
 
 
 async def run_load(options: argparse.Namespace) -> dict[str, Any]:
     """Run the warm-up and the session, and return the measurements."""
     host, _, port = options.address.rpartition(":")
     async with AsyncExitStack() as stack:
-        clients: list[LogClient] = []
+        clients: list[StoreClient] = []
         for _ in range(options.connections):
             clients.append(await CLIENTS[options.protocol].connect(host, int(port)))
             stack.push_async_callback(clients[-1].close)
         loop, payload = ClosedLoop(), b"x" * options.payload_bytes
-        sends = (partial(clients[slot % len(clients)].append, slot, payload) for slot in range(options.outstanding))
+        sends = (partial(clients[slot % len(clients)].put, slot, payload) for slot in range(options.outstanding))
         whole_s = options.warm_up_s + options.session_s + REQUEST_TIMEOUT_S
         measuring = loop.measure(map(loop.drive, sends), options.warm_up_s, options.session_s)
         figures = await asyncio.wait_for(measuring, whole_s)
     if not figures["requests"]:
         raise LoadFailed("no request was acknowledged during the session")
-    cpu_us = figures.pop("client_cpu_us_per_request")
-    return {**figures, "client_cpu_us": cpu_us}
+    return figures
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Formulas for the network bytes, log bytes and syncs that an ordered request costs. Does no I/O.
+"""The exact formula for the bytes that an ordered request costs between the servers, to check the manual's.
 
 The constants are message lengths, obtained from SPARE's own encoders. There are `n = f + 1` servers, and a request has
 `r` bytes. Three values per request depend on timing and are therefore measured: `s` log slots, `w` frames (writes to
@@ -13,11 +13,9 @@ one peer), and `z` seconds.
            + w·t                 per frame: its length, its array header and one TLS record
            + t'·(f + f/n)·r      one more TLS record for each 16 KiB
            + z·f·b               the leader's heartbeats to f servers, and their acknowledgements
-    log      n·(e(r) + s·h)      every server writes every slot
-    syncs    at most n·s         every server syncs every slot; slots that arrive during a sync share the next one
 
 The functions below give the constants: d is `vote_bytes`, a `accept_head_bytes`, p `slot_message_bytes`,
-t `frame_bytes`, b `heartbeat_bytes_per_s` and h `slot_record_bytes`. t' is the overhead of a TLS record per 16 KiB.
+t `frame_bytes` and b `heartbeat_bytes_per_s`. t' is the overhead of a TLS record per 16 KiB.
 
 The sizes of updates and replies do not appear, because servers exchange only their digests. Witnesses receive nothing
 while all servers respond. The formulas omit progress reports (one per server and second) and the entries that open
@@ -32,13 +30,10 @@ from typing import Final, NamedTuple
 from agreement.changes import Batch, Entry, encode_batch
 from agreement.identifiers import Ballot, MemberId
 from agreement.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck
-from agreement.paxos.records import put_slot
-from agreement.storage import Put
 from replica_manager.config.schema import TimeoutsSection
 from replica_manager.core.cell.entries import Request, encode_entry
-from replica_manager.core.domain_answers import REPEATED_PARTS
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
-from replica_manager.protocol.peer_messages import DIGEST_BYTES, PeerMessage, Position, StateDigests, Votes
+from replica_manager.protocol.peer_messages import DIGEST_BYTES, PeerMessage, Position, Votes
 from replica_manager.server.peers.codec import PeerCodec
 from replica_manager.server.peers.link import LENGTH
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
@@ -104,16 +99,6 @@ def network_bytes(shape: Shape, batching: Batching) -> float:
     )
 
 
-def log_bytes(shape: Shape, batching: Batching) -> float:
-    """Return the bytes of keys and values that all servers write to their logs per request."""
-    return shape.servers * (entry_bytes(shape.payload_bytes) + batching.slots * slot_record_bytes())
-
-
-def syncs_at_most(shape: Shape, batching: Batching) -> float:
-    """Return the upper bound on log syncs per request."""
-    return shape.servers * batching.slots
-
-
 def vote_bytes() -> int:
     """Return the bytes that one more sequence number and digest add to a `Votes` message."""
     shorter, longer = (Votes(_DOMAIN, [_SEQUENCE] * count, bytes(count * DIGEST_BYTES)) for count in (10, 11))
@@ -145,31 +130,6 @@ def heartbeat_bytes_per_s() -> float:
     beat = Heartbeat(1, 1, _BALLOT, _SLOT, _SEQUENCE)
     answer = HeartbeatAck(1, 1, _BALLOT, _SEQUENCE, _SLOT, _SLOT, _SLOT, 1, _SLOT)
     return (_length(beat) + _length(answer)) * 1000 / TimeoutsSection().heartbeat_ms
-
-
-def slot_record_bytes() -> int:
-    """Return the length of a slot's log key and record, without its entries."""
-    put = put_slot(1, _SLOT, _BALLOT, _SLOT, encode_batch(Batch()))
-    assert isinstance(put, Put)
-    return len(put.key) + len(put.value)
-
-
-def recovery_bytes_at_most(f: int, state_bytes: int, part_bytes: int, duration_s: float) -> float:
-    """Return an upper bound on the network bytes that a lightweight recovery adds.
-
-    Each passive replica's digest of each snapshot part goes to f servers. The parts themselves do not cross the
-    network, because each server loads its next generation from its own passive replica. The bound assumes the worst
-    case of one message and one frame per digest. It also counts the digests that are repeated with each progress report
-    while the snapshot position is open.
-    """
-    empty, single = (
-        StateDigests(_DOMAIN, _SEQUENCE, 1, [bytes(DIGEST_BYTES)] * count, is_complete=False, content_digest=b"")
-        for count in (0, 1)
-    )
-    parts = -(-state_bytes // part_bytes) + 1
-    repeated = duration_s * 1000 / TimeoutsSection().progress_ms * min(parts, REPEATED_PARTS)
-    digest_bytes = _length(single) - _length(empty)
-    return (f + 1) * f * (parts * (_length(single) + frame_bytes()) + repeated * digest_bytes)
 
 
 def _entry(payload_bytes: int) -> Entry:

@@ -1,7 +1,7 @@
 """A minimal gRPC client for the only request that the benchmark sends to etcd. Does no I/O.
 
 Clients share the processors with the members. With 64 puts in flight, grpcio needs seven times the CPU time of this
-client, which costs about as much as the clients of the other systems. It never decodes headers: a put has succeeded if
+client, which costs about as much as the cell's clients. It never decodes headers: a put has succeeded if
 its stream carries a response message before it ends.
 
 Source: etcd 3.4, `rpc.proto`: `message PutRequest { bytes key = 1; bytes value = 2; … }`; protobuf's encoding guide;
