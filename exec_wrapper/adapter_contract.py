@@ -75,7 +75,7 @@ def check_adapter(make_adapter: MakeAdapter, requests: Sequence[bytes], reopen: 
 def check_determinism(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
     """Check that two instances executing the same requests produce byte-identical replies, updates and states."""
     first, second = make_adapter(), make_adapter()
-    for request, (context, outcome) in zip(requests, execute_all(first, requests)):  # noqa: B905 - needs 3.10
+    for request, (context, outcome) in zip(requests, execute_all(first, requests), strict=True):
         other = second.execute(request, context)
         _require(outcome.reply == other.reply, "replies to %r differ: %r, %r", request, outcome.reply, other.reply)
         _require(outcome.update == other.update, "updates of %r differ: %r, %r", request, outcome.update, other.update)
@@ -137,7 +137,7 @@ def check_empty_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) ->
 def check_omitted_updates(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None:
     """Check that replies and state do not depend on `RequestContext.wants_update`."""
     with_updates, without = make_adapter(), make_adapter()
-    for request, (context, outcome) in zip(requests, execute_all(with_updates, requests)):  # noqa: B905 - needs 3.10
+    for request, (context, outcome) in zip(requests, execute_all(with_updates, requests), strict=True):
         reply, _ = without.execute(request, context._replace(wants_update=False))
         _require(
             reply == outcome.reply,
@@ -416,7 +416,7 @@ def _require_cursor(adapter: ServiceAdapter, expected: int, after: str) -> None:
 def _require_equal_states(first: ServiceAdapter, second: ServiceAdapter, subject: str) -> None:
     ours, theirs = state_parts(first), state_parts(second)
     _require(len(ours) == len(theirs), "%s: the states have %d and %d parts", subject, len(ours), len(theirs))
-    for index, (our_part, their_part) in enumerate(zip(ours, theirs)):  # noqa: B905 - needs 3.10
+    for index, (our_part, their_part) in enumerate(zip(ours, theirs, strict=True)):
         _require(our_part == their_part, "%s: part %d of the states differs", subject, index)
 
 

@@ -16,7 +16,7 @@ from images.errors import BuildFailed, BuildToolMissing
 
 _FIELDS: Final = "$(REPO_URI)|$(RELEASE)|$(COMPONENT)|$(ORIGIN)|$(SOURCESENTRY)"
 _COMPONENT: Final = "main"
-DEBIAN_RELEASES: Final = ("bullseye", "bookworm", "trixie")
+DEBIAN_RELEASES: Final = ("bookworm", "trixie")
 """The releases that are supported, both in images and on the build machine."""
 DEBIAN_KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 _SIGNED_BY: Final = re.compile(r"signed-by\s*[:=]\s*(/[^\s\],]+)", re.IGNORECASE)

@@ -16,10 +16,10 @@ from images.manifest import file_digest
 from images.overlay import WHEELS_ROOT, OverlayFile
 from images.progress import ProgressLog
 
-GUEST_PYTHON: Final = {"bullseye": "3.9", "bookworm": "3.11", "trixie": "3.13"}
+GUEST_PYTHON: Final = {"bookworm": "3.11", "trixie": "3.13"}
 """Version of `python3` in each Debian release."""
 _PLATFORMS: Final = ("manylinux2014_x86_64", "manylinux_2_17_x86_64", "manylinux_2_28_x86_64")
-_GLIBC_MINOR: Final = {"bullseye": 31, "bookworm": 36, "trixie": 41}
+_GLIBC_MINOR: Final = {"bookworm": 36, "trixie": 41}
 """Wheels for a C library up to this version are accepted too, but `_PLATFORMS` are preferred."""
 _SCRIPT: Final = (
     "#!/usr/bin/python3\nimport pkgutil, sys\nif __name__ == '__main__':\n    sys.exit(pkgutil.resolve_name({!r})())\n"

@@ -1,7 +1,7 @@
 """Chooses and starts the adapter for a described service."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Union
+from typing import TYPE_CHECKING
 
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.adapter import SqlAdapter
 
 
-def start_adapter(description: Description) -> Union[GenericAdapter, "SqlAdapter"]:
+def start_adapter(description: Description) -> "GenericAdapter | SqlAdapter":
     """Return the adapter for an HTTP service, or for a database that serves SQL clients."""
     if all(spec.kind != "sql" for spec in description.stores):
         return GenericAdapter(description)
@@ -19,6 +19,6 @@ def start_adapter(description: Description) -> Union[GenericAdapter, "SqlAdapter
     return SqlAdapter(description)
 
 
-def create_adapter(arguments: list[str]) -> Union[GenericAdapter, "SqlAdapter"]:
+def create_adapter(arguments: list[str]) -> "GenericAdapter | SqlAdapter":
     """The factory for `python3 -m exec_wrapper`; the optional argument is the path of the compiled description."""
     return start_adapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))

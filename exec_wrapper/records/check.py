@@ -16,8 +16,7 @@ SELECT id, key, value, checksum, keys.size, garbage.size
 FROM records LEFT JOIN keys USING (key, id) LEFT JOIN garbage USING (id) WHERE id >= ? ORDER BY id
 """
 _INDEX = "SELECT key, (SELECT key FROM records WHERE id = keys.id) FROM keys WHERE key >= ? ORDER BY key"
-_NOT_DAMAGE = ("database is locked", "database or disk is full", "unable to open")
-"""Before Python 3.11, only its text identifies an error of SQLite."""
+_NOT_DAMAGE = ("SQLITE_BUSY", "SQLITE_FULL", "SQLITE_CANTOPEN")
 
 _Verdict = tuple[Any, int] | None
 """Where to continue, and the bytes that were read; None for damage."""
@@ -43,7 +42,7 @@ def check_table(table: Table) -> Check:
             yield from _walk(table, _ROWS, 0, last_id, _check_row)
             yield from _walk(table, _INDEX, b"", last_key or b"", _check_entry)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-        if str(error).startswith(_NOT_DAMAGE):
+        if getattr(error, "sqlite_errorname", "").startswith(_NOT_DAMAGE):
             raise
         raise Damage(f"SQLite cannot read {table.path}") from error  # Its own message may quote a value.
 

@@ -14,7 +14,6 @@ from collections.abc import Generator, Iterator
 from contextlib import closing
 from itertools import groupby
 from operator import itemgetter
-from typing import Union
 
 from exec_wrapper.errors import ProtocolError
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
@@ -60,7 +59,7 @@ class Overlay:
             self.remove(sequence)
         return View(self, sequence)
 
-    def latest(self) -> Union[Table, "View"]:
+    def latest(self) -> "Table | View":
         """Return the state with all updates, only for reading."""
         return View(self, self._all[-1] + 1) if self._all else self.table
 

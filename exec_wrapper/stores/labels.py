@@ -21,7 +21,7 @@ def describe_update(update: bytes) -> Iterator[tuple[str, bytes]]:
     A malformed update may raise any exception.
     """
     fields = iter(unpack_fields(update))
-    entries = dict(zip(map(text, fields), fields))  # noqa: B905 - a guest may have Python 3.9
+    entries = dict(zip(map(text, fields), fields, strict=False))
     for name, content in entries.items():
         databases = {"mariadb": describe_mariadb, "postgresql": describe_postgresql, "redis": describe_redis}
         records = unpack_fields(content)

@@ -108,7 +108,7 @@ class KeptDaemon:
 
     def kill(self) -> None:
         """End all its processes."""
-        for database, own in zip(self._databases, self._sessions):  # noqa: B905 - for Python 3.9
+        for database, own in zip(self._databases, self._sessions, strict=True):
             database.kept_sessions = set(database.kept_sessions) - own
         if self._child.returncode is None:
             process_table.send_signal([self._child.pid], signal.SIGKILL)
@@ -186,7 +186,7 @@ class KeptDaemon:
         """Mark the connections that are opened during the block as the daemon's, so a failed request spares them."""
         earlier = [store.sessions() for store in self._databases]
         yield
-        for database, own, before in zip(self._databases, self._sessions, earlier):  # noqa: B905
+        for database, own, before in zip(self._databases, self._sessions, earlier, strict=True):
             others, present = set(database.kept_sessions) - own, database.sessions()
             own.intersection_update(present)
             own.update(present - before)

@@ -250,7 +250,7 @@ def _name_of(launch: Launch) -> str:
     """Return the first word that says more than the language. It is never an option's value, which may be a secret."""
     words = [os.path.splitext(os.path.basename(word))[0] for word in launch.command]
     name = words[0]
-    for earlier, word, whole in zip(["", *launch.command], words, launch.command):  # noqa: B905 - for Python 3.9
+    for earlier, word, whole in zip(["", *launch.command], words, launch.command, strict=False):
         is_plain = re.fullmatch(r"[\w./:-]+", whole) and not whole.startswith("-")
         is_option_value = earlier.startswith("-") and earlier != "-m" and "/" not in whole
         if is_plain and not is_option_value and not _UNNAMING.fullmatch(word):

@@ -118,7 +118,7 @@ def _read_table(data: Data, head: int) -> list[Function]:
         return []
     words = struct.unpack_from("<%sI" % (2 * count + 1), data, table)
     found = []
-    for start, place, end in zip(words[::2], words[1::2], words[2::2]):  # noqa: B905 - for Python 3.9
+    for start, place, end in zip(words[::2], words[1::2], words[2::2], strict=False):
         name = names + int.from_bytes(data[table + place + 4 : table + place + 8], "little")
         if end < start or name >= table:
             return []

@@ -437,7 +437,7 @@ class Runner:
     def _run_members(self, members: list[bytes], context: RequestContext) -> list[bytes]:
         replies: list[bytes] = []
         deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-        for member, own in zip(members, member_contexts(context, len(members))):  # noqa: B905 - for Python 3.9
+        for member, own in zip(members, member_contexts(context, len(members)), strict=True):
             if self._upkeep.exits.has_used_workers or sum(map(len, replies)) >= _GROUP_REPLY_BYTES:
                 break
             if time.monotonic() > deadline_s:  # The cell limits the total time.

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, Optional, Protocol
+from typing import Any, Protocol
 
 from exec_wrapper.adapters.container.preparation import check_processes
 from exec_wrapper.adapters.container.runtime import RunningContainer, lane_description
@@ -89,7 +89,7 @@ class Service:
     """The processes of one service. The databases start first and stop last; the rest is the application."""
 
     def __init__(
-        self, description: Description, lane: int = 0, first: Optional["Service"] = None, serves: bool = False
+        self, description: Description, lane: int = 0, first: "Service | None" = None, serves: bool = False
     ) -> None:
         """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`.
 

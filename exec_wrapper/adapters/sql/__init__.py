@@ -16,6 +16,4 @@ rebuild them; see docs/internals/rules/postgresql-concurrency.md. `engine` coord
 `rebuild`.
 
 Only a step that ends a writing transaction changes the state. All others are tried as unordered reads.
-
-Unlike the rest of the wrapper, this package needs Python 3.11, which every image of a `service.toml` has.
 """

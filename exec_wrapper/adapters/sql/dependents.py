@@ -118,7 +118,7 @@ class Dependents:
     def _parsed(self, rows: Iterable[tuple[str, str]], names: Iterable[str]) -> Iterator[tuple[str, dict[str, str]]]:
         for name, row in rows:
             if name in names:
-                yield name, dict(zip(self._columns[name], values_of(row)))  # noqa: B905 - needs 3.10
+                yield name, dict(zip(self._columns[name], values_of(row), strict=False))
 
 
 def _is_special_index(row: dict[str, str]) -> bool:

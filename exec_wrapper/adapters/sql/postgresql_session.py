@@ -301,7 +301,7 @@ class SqlSession(Session):
         known = self.catalog.sequences
         listed = list(known if names is None else names)
         values = self.look_up(_SEQUENCE_VALUES, [known[name].oid for name in listed])[0][0] if listed else []
-        return dict(zip(listed, values))  # noqa: B905 - needs 3.10
+        return dict(zip(listed, values, strict=True))
 
     def temporary_schemas(self) -> list[int]:
         """Return the OIDs of the sessions' schemas; see `temporary.sql`."""

@@ -234,7 +234,7 @@ class FileTree:
         if stat.S_ISDIR(status.st_mode):
             if edit.entry.kind == DIRECTORY:
                 return True
-            shutil.rmtree(f"/proc/self/fd/{parent}/{os.fsdecode(name)}")  # `dir_fd` needs Python 3.11.
+            shutil.rmtree(os.fsdecode(name), dir_fd=parent)
             self.logged -= {path for path in self.logged if path.startswith(edit.path + b"/")}
         elif stat.S_ISREG(status.st_mode) and edit.entry.kind == FILE and not is_fresh:
             if status.st_nlink > 1:

@@ -300,7 +300,7 @@ def _with_empty_geometries(columns: list[Column], row: bytes) -> bytes:
 
     That default is the empty geometry. The server stores it, but does not accept it as a value.
     """
-    values = zip(columns, _LITERAL.findall(row))  # noqa: B905 - needs 3.10
+    values = zip(columns, _LITERAL.findall(row), strict=False)
     return b",".join(
         b"NULL" if value == b"''" and _GEOMETRY.fullmatch(column.kind) else value for column, value in values
     )

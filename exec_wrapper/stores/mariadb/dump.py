@@ -333,7 +333,7 @@ class _Loader:
 
 def _without_markers(statement: Piece) -> bytes:
     """Return a statement's text with spaces for its comments and for the markers of its conditional comments."""
-    return bytes(code if code == ord(" ") else byte for byte, code in zip(statement.text, statement.code))  # noqa: B905
+    return bytes(code if code == ord(" ") else byte for byte, code in zip(statement.text, statement.code, strict=False))
 
 
 def _has_replaced_rows(result: Any) -> bool:

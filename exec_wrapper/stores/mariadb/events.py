@@ -168,7 +168,7 @@ class Applier:
             chosen = _choose(table, wanted, found)
             self._fill(work, {row[1] for row in chosen})
             self._connection.query(b"DELETE %s FROM %s" % (name, _joined(name, work, stored)))
-        copies = dict(zip(chosen, images))  # noqa: B905 - needs 3.10
+        copies = dict(zip(chosen, images, strict=False))
         self._run(table, layout, WRITE, [image for row, image in copies.items() for _ in range(found[row])])
 
     def _fill(self, work: bytes, digests: Iterable[bytes]) -> None:

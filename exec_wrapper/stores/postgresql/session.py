@@ -320,14 +320,14 @@ class Session:
 
         `known` has values that still hold if their sequences are unused.
         """
-        last_values = dict(zip(self.catalog.sequences, position.split(";")))  # noqa: B905 - needs 3.10
+        last_values = dict(zip(self.catalog.sequences, position.split(";"), strict=False))
         values = {name: last + ",true" if last else known.get(name, "") for name, last in last_values.items()}
         if unused := [name for name, value in values.items() if not last_values[name] and not value.endswith("false")]:
             if unused != self._unused:
                 former, self._unused = self._unused, []
                 self.query("DEALLOCATE unused;" * bool(former) + "PREPARE unused AS SELECT " + _sequence_values(unused))
                 self._unused = unused
-            values.update(zip(unused, self.query("EXECUTE unused")[0][0]))  # noqa: B905 - needs 3.10
+            values.update(zip(unused, self.query("EXECUTE unused")[0][0], strict=False))
         return values
 
     def set_sequence(self, name: str, value: str) -> None:

@@ -33,7 +33,7 @@ class NativeSite:
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def __aenter__(self) -> "NativeSite":
+    async def __aenter__(self) -> NativeSite:
         try:
             await asyncio.to_thread(self._start)
         except BaseException:
@@ -72,7 +72,7 @@ class NativeSite:
                 body = await reader.readexactly(int(length[1])) if length else b""
                 writer.write(await self._execute(head + body))
                 await writer.drain()
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.transport.abort()
 
     async def _execute(self, request: bytes) -> bytes:

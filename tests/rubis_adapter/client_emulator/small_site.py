@@ -78,7 +78,7 @@ class SmallSite:
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     broken_requests: list[str] = field(default_factory=list)
 
-    async def __aenter__(self) -> "SmallSite":
+    async def __aenter__(self) -> SmallSite:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
