@@ -12,7 +12,6 @@ from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.protocol.version import LISTING_ENDS_SINCE
 from replica_manager.proxy.fabric.part import FabricSettings
 from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS, NfsSettings, refusing_locks
 from replica_manager.proxy.postgresql.part import PostgresSettings
@@ -86,9 +85,8 @@ def open_parts(config: Config, options: Options, monitor: ProxyMonitor | None, t
             is_selective = config.byzantine.execution == "selective"
             # The name has no cell in it, because a mount outlasts the switch to a standby.
             memory = options.state_dir / "nfs-clients"
-            ends_listings = config.cell.max_protocol_version >= LISTING_ENDS_SINCE
             key, any_port = options.nfs.key, options.nfs.believes_any_port
-            others.append(NfsSettings(nfs, key, allowed, is_selective, memory, ends_listings, any_port, portmapper))
+            others.append(NfsSettings(nfs, key, allowed, is_selective, memory, any_port, portmapper))
         yield Parts(http, framed, others)
 
 

@@ -76,7 +76,7 @@ def test_n4_the_archive_gets_a_gap_instead_of_a_checked_write(payload: bytes, is
 def test_events_and_evidence_name_a_checked_request_like_a_signed_one() -> None:
     tail = new_step() + message(b"Q", b"SELECT " + b"long_name, " * 20 + b"'secret'\0")
     query, signer = requests.Request(requests.READ, session=b'[{"user": "app"}, [], 0]', tail=tail), Signer(b"key")
-    signed, unsigned = signer.encode(query).data, READ + signer.encode_unsigned(query)
+    signed, unsigned = signer.encode(query), READ + signer.encode_unsigned(query)
     assert request_label(unsigned).startswith("app: SELECT long_name")
     for name in (request_label, request_line):
         assert name(memoryview(unsigned)) == name(signed)

@@ -247,7 +247,7 @@ class Replicas:
 
     def submit(self, sink, submission) -> None:
         client, number, payload = submission
-        request = requests.decode_request(without_mark(payload), None)
+        request = requests.decode_request(without_mark(payload))
         if request.action == requests.CANCEL:  # in another lane
             reading = [one for one, lanes in list(self._lanes.items()) if lanes.running()]
             targets = dict.fromkeys(self.adapters[:2] + reading)

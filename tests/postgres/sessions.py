@@ -28,7 +28,7 @@ def exchange(connection, *messages, awaited=b"") -> bytes:
 
 def ask(replicas, *fields, **named):
     request = requests.Request(*fields, **named)
-    return requests.decode_reply(replicas.do(replicas._order, request, Signer(KEY).encode(request).data)[1])
+    return requests.decode_reply(replicas.do(replicas._order, request, Signer(KEY).encode(request))[1])
 
 
 def command(replicas, name, *arguments):

@@ -67,7 +67,7 @@ def test_repeated_late_and_missed_rounds_change_no_result(replicas, sessions):
     assert value(writer, BUMP(1)) == 2
     for count, late in enumerate([one for one, _ in replicas.log if one.action == ROUND], 2):
         assert value(writer, DRAW) == count
-        replicas.do(replicas._order, late, Signer(KEY).encode(late).data)
+        replicas.do(replicas._order, late, Signer(KEY).encode(late))
     for count in range(3, 7):  # Without an update, the passive replica keeps its connections, and misses rounds.
         replicas.do(replicas.rotate)
         assert value(writer, BUMP(1)) == count
@@ -301,7 +301,7 @@ def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(replicas, 
 
     def finish_on_one_and_cancel(request):
         replicas.before_request = lambda _: None
-        reply, _ = replicas._lanes[replicas.adapters[0]].start(Signer(KEY).encode(request).data, replicas._context())
+        reply, _ = replicas._lanes[replicas.adapters[0]].start(Signer(KEY).encode(request), replicas._context())
         assert reply.result()
         step = rounds.split_round(request)[1][0] if request.action == ROUND else request
         replicas.adapters[1]._engine.cancel(step.attempt)

@@ -131,8 +131,8 @@ def test_a_tentative_step_cannot_commit_and_a_request_needs_the_key(replicas, db
     session, adapter = replicas.log[-1][0].session, replicas.adapters[0]
     step = message(requests.STEP, bytes(24)) + message(b"Q", b"INSERT INTO t (n) VALUES (1); COMMIT\0")
     request = requests.Request(requests.TRY, has_turn=True, session=session, tail=step)
-    assert b"C25006" in replicas.do(adapter.read, 0, Signer(KEY).encode(request).data, make_context(0))
-    forged = Signer(b"another key").encode(request._replace(action=requests.COMMIT)).data
+    assert b"C25006" in replicas.do(adapter.read, 0, Signer(KEY).encode(request), make_context(0))
+    forged = Signer(b"another key").encode(request._replace(action=requests.COMMIT))
     for one in replicas.adapters:
         assert replicas.do(one.execute, forged, make_context(one.cursor())).reply.startswith(b"HTTP/1.1 403")
     assert value(db, "SELECT count(*) FROM t") == 1

@@ -138,7 +138,7 @@ class SqlAdapter:
         return outcome
 
     def _finish_upgrade(self, context: RequestContext) -> Outcome:
-        """Give the state the latest revision. Only the operator knows that no older image is left, or will return."""
+        """Give the state the latest revision. It changes the replies, so it is an ordered request."""
         self._upkeep.revive_databases()
         self._store.raise_revision()
         update = self._state.capture(context.sequence, [self._store.name])
@@ -358,11 +358,11 @@ def request_decoder(public_key: bytes) -> Callable[[bytes], Request | None]:
         if checked.is_checked_for(key, payload):
             # The same proxy may pass on NFS calls, in which a client can put any bytes.
             is_sql = payload.startswith((requests.READ_PREFIX, requests.WRITE_PREFIX), checked.MARK_BYTES)
-            return decode_request(payload, None, checked.MARK_BYTES) if is_sql else None
+            return decode_request(payload, checked.MARK_BYTES) if is_sql else None
         signatures, data = _SIGNATURE.findall(payload, 0, payload.find(b"\r\n\r\n")), signed_data(payload)
         for signature in signatures[:SIGNATURES_MAX]:
             if is_signed(data, a2b_base64(signature)):
-                return decode_request(payload, None)
+                return decode_request(payload)
         return None
 
     return decode

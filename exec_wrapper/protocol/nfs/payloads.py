@@ -37,7 +37,7 @@ SIGNATURES_MAX = 2
 LOCAL_PREFIX = b"\1\0\0\0"
 """Begins the 16 bytes that stand for a client on a proxy's own machine. No host has such an IPv6 address."""
 REVISION = 2
-"""The latest revision of the service. Revision 1 refuses a call with a first stamp, exactly as release 0.4.0 does."""
+"""The service's latest revision. An image of 0.5.0 may have revision 1, which refuses a call with a first stamp."""
 _HEAD = struct.Struct(">QQB")
 _HAS_FIRST = 0x80
 _FLOOR_BYTES = 8

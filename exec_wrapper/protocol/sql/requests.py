@@ -12,8 +12,6 @@ See docs/internals/rules/postgresql.md and docs/internals/rules/postgresql-concu
 """
 
 import base64
-import hashlib
-import hmac
 import json
 import struct
 import zlib
@@ -36,8 +34,8 @@ HOLD = bytes(8)
 WINDOW = bytes(7) + b"\1"
 """The key under which the window is staged."""
 REVISION, REVISION_KEY = 2, bytes(7) + b"\2"
-"""The latest revision of the replies, and the key under which a state has its own. A state without one has revision 1,
-and is answered as release 0.4.0 does, so that images of both kinds can vote together."""
+"""The latest revision of the replies, and the key under which a state has its own. A state without one has revision 1.
+It gets the replies of that revision, because stored requests carry their digests, and images of 0.5.0 vote on them."""
 FINISH_UPGRADE = "finish-upgrade"
 """The built-in management command that gives a state the latest revision."""
 NO_PIN, LATEST = bytes(8), bytes(7) + b"\1"
@@ -103,11 +101,13 @@ FAILED = b"f"
 """The step had no effect. The output is an ErrorResponse."""
 
 DIGEST_BYTES = 16
+_UNUSED = bytes(16)
+"""Begins the body of a request. Stored requests may have any bytes there."""
 _REQUEST = struct.Struct(">c8s8sQ??III")
 _REPLY = struct.Struct(">c16sI")
 _SHARING = struct.Struct(">B8sQ")
 _VERSION, _SHARING_VERSION = b"\1", b"\2"
-"""Images of release 0.3.0 know only the first, which lacks the fields of `_SHARING`."""
+"""The first lacks the fields of `_SHARING`."""
 _OWNER_VERSION, _OWNER = b"\4", struct.Struct(_SHARING.format + "I8sQQ")
 """For a state of revision 2."""
 _VERSION_BYTES = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size, _OWNER_VERSION: 1 + _OWNER.size}
@@ -115,8 +115,7 @@ _encode_facts = json.JSONEncoder(sort_keys=True, check_circular=False).encode
 _decode_facts = json.JSONDecoder().raw_decode
 
 OPTIONS = "_pq_.spare"
-"""The startup parameter that has the `Options`. The server in an image of release 0.3.0 ignores a name with this
-prefix. No client can choose its role with it, because the proxy of every release removes such names."""
+"""The startup parameter that has the `Options`. No client can set it, because the proxy removes such names."""
 DEFAULTS = "_pq_.spare_defaults"
 """Likewise, for the fact `defaults` of the session's greeting, as JSON."""
 Drawn = tuple[int, str, str]
@@ -126,7 +125,7 @@ Reservation = tuple[int, int, list[Drawn]]
 
 
 class Options(NamedTuple):
-    """The proxy's additions to a session. Without them, replies have only the facts that release 0.3.0 knows."""
+    """The proxy's additions to a session. A session of the proxy itself has none, and gets fewer facts."""
 
     role: int = 0
     """The OID of the role that has logged in."""
@@ -187,9 +186,9 @@ class Request(NamedTuple):
         """Whether the request cannot run in a lane."""
         return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE, ORDERED_ROUND, PIN, CLAIM)
 
-    def encode(self, secret: bytes | None, headers: Sequence[bytes] = ()) -> bytes:
-        """Return the payload, authenticated with the proxy's key if there is one. `headers` follow its first line."""
-        # Use the oldest version that has the needed fields. `self[-6:]` are those from `sharing` to `terms`.
+    def encode(self, headers: Sequence[bytes] = ()) -> bytes:
+        """Return the payload. `headers` follow its first line."""
+        # Use the shortest version that has the needed fields. `self[-6:]` are those from `sharing` to `terms`.
         if self.commits or self.proxy != NO_PROXY:
             version = _OWNER_VERSION + _OWNER.pack(*self[-6:-1], *self.terms)
         else:
@@ -197,20 +196,15 @@ class Request(NamedTuple):
         body = version + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
         prefix = WRITE_PREFIX if self.must_be_ordered else READ_PREFIX
         lines = b"\r\n".join([prefix + b"HTTP/1.1", *headers])
-        head = b"%s\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (lines, len(body) + DIGEST_BYTES)
-        return head + (bytes(DIGEST_BYTES) if secret is None else _authenticator(body, secret)) + body
+        head = b"%s\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (lines, len(body) + len(_UNUSED))
+        return head + _UNUSED + body
 
 
-def decode_request(payload: bytes, secret: bytes | None, offset: int = 0) -> Request | None:
-    """Return None unless a proxy with this key has sent the payload. Without a key, the sender is not checked.
-
-    The request begins at `offset`.
-    """
-    start = payload.find(b"\r\n\r\n", offset) + 4 + DIGEST_BYTES
-    given, body = payload[start - DIGEST_BYTES : start], payload[start:]
-    is_authentic = secret is None or hmac.compare_digest(given, _authenticator(body, secret))
+def decode_request(payload: bytes, offset: int = 0) -> Request | None:
+    """Return the request that begins at `offset`, or None if it is malformed. The sender is not checked."""
+    body = payload[payload.find(b"\r\n\r\n", offset) + 4 + len(_UNUSED) :]
     version_bytes = _VERSION_BYTES.get(body[:1])
-    if not is_authentic or version_bytes is None or len(body) < version_bytes + _REQUEST.size:
+    if version_bytes is None or len(body) < version_bytes + _REQUEST.size:
         return None
     *fields, session_bytes = _REQUEST.unpack_from(body, version_bytes)
     end = version_bytes + _REQUEST.size + session_bytes
@@ -314,7 +308,3 @@ def pack_part(data: bytes) -> bytes:
 def unpack_part(text: bytes) -> bytes:
     """Reverse `pack_part`."""
     return zlib.decompress(base64.b64decode(text))
-
-
-def _authenticator(body: bytes, secret: bytes) -> bytes:
-    return hashlib.blake2b(body, key=secret[:64], digest_size=DIGEST_BYTES).digest()

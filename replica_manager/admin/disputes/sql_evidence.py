@@ -74,7 +74,7 @@ class SqlEvidence:
         return found
 
     def _statements(self, payload: bytes) -> Iterator[bytes]:
-        if (request := requests.decode_request(payload, None)) is None:
+        if (request := requests.decode_request(payload)) is None:
             raise ValueError
         if request.action in _ACTIONS:
             yield _ACTIONS[request.action]

@@ -56,7 +56,7 @@ class Memory(msgspec.Struct):
     random: bytes = b""
     has_seen_mount: bool = False
     inherited_xids: list[int] = []
-    """The first ids of the local clients that came before any mount. They have mounted through release 0.4.0."""
+    """The first ids of the local clients that came before any mount. They have mounted before this memory began."""
     runs: list[Run] = []
 
 

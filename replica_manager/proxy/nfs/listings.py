@@ -5,7 +5,7 @@ never end. The cookies that a client gets therefore hold the end of its listing 
 
     0 | 1 | width (6 bits) | the end's highest bits (56 - width) | position (width)
 
-Any proxy can continue such a listing. This is not the service's job, because replicas of all releases must agree.
+Any proxy can continue such a listing. This is not the service's job, because its replies must not change in a roll-out.
 """
 
 import struct
@@ -39,7 +39,7 @@ def encode_cookie(position: int, end: int) -> int:
 
 
 def decode_cookie(cookie: int) -> tuple[int, int | None]:
-    """Return the position and the end. The cookie 0 has no end, and neither has one from a proxy of release 0.4.0."""
+    """Return the position and the end. The cookie 0 has no end, and neither has one of the service itself."""
     width, rest = divmod(cookie - _HAS_END, 1 << _BITS)
     if not 0 < width <= _BITS:
         return cookie, None
@@ -51,7 +51,7 @@ def _dropped_bits(width: int) -> int:
     return max(0, 2 * width - _BITS)
 
 
-async def list_directory(call: RpcCall, record: bytes, ask: Ask, *, adds_end: bool) -> bytes:
+async def list_directory(call: RpcCall, record: bytes, ask: Ask) -> bytes:
     """Return the reply to READDIR or READDIRPLUS. A listing that already has an end keeps it."""
     try:
         handle, (start, end) = call.arguments.opaque(HANDLE_BYTES_MAX), decode_cookie(call.arguments.uint64())
@@ -59,7 +59,7 @@ async def list_directory(call: RpcCall, record: bytes, ask: Ask, *, adds_end: bo
         return await ask(record)
     reply = await ask(record[: call.arguments.offset - 8] + uint64(start) + call.arguments.rest())
     page = _decode_page(reply, is_plus=call.procedure == Procedure.READDIRPLUS)
-    if not page.entries or (end is None and not adds_end):
+    if not page.entries:
         return reply
     if end is None:
         found = page.entries[-1][0] if page.is_last else await _find_end(call, handle, page.entries[-1][0], ask)

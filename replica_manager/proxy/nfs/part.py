@@ -39,8 +39,6 @@ class NfsSettings:
     """Whether the cell has selective execution. A wrong value costs only speed."""
     memory: Path | None = None
     """The path, without a suffix, of the files in which the proxy remembers its clients."""
-    ends_listings: bool = True
-    """False while a client may return to release 0.4.0. Linux takes its BAD_COOKIE for the end of the directory."""
     believes_any_port: bool = False
     portmapper: socket.socket | None = None
     """Where clients ask for locks; see `no_locks`."""
@@ -90,7 +88,6 @@ class NfsPart(Part):
             context.log,
             is_selective=settings.is_selective,
             clients=clients,
-            ends_listings=settings.ends_listings,
             mark_for=context.mark_for,
         )
         self._listener = NfsListener(

@@ -144,12 +144,10 @@ class Relay:
         *,
         is_selective: bool = False,
         clients: Clients | None = None,
-        ends_listings: bool = True,
         mark_for: MarkFor = no_mark,
     ) -> None:
         """`log` takes a kind and a line. Without `clients`, the proxy has no identity and no lasting memory."""
         self._pool, self._log, self._is_selective = ClientPool(port, mark_for), log, is_selective
-        self.ends_listings = ends_listings
         self._signers = [key.sign for key in signing_keys(front_key)]
         self._clock_offset_us = self._last_us = 0
         self._change_counts = [0] * BUCKET_COUNT
@@ -310,7 +308,7 @@ class Caller:
             if call.procedure in CHANGING_PROCEDURES:
                 return await relay.change(arrival, record, is_wanted)
             if call.procedure in (Procedure.READDIR, Procedure.READDIRPLUS):
-                return await list_directory(call, record, ask, adds_end=relay.ends_listings)
+                return await list_directory(call, record, ask)
             return await ask(record)
         finally:
             relay.clients.on_answered(connection)

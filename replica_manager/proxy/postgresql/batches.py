@@ -145,8 +145,8 @@ class Batches:
         started_s, reply = self._loop.time(), Reply()
         tail = new_step() + b"".join(member.data for member in members)
         with suppress(SqlError):
-            sharing = requests.BESIDE_READERS if requests.options_of(session).role else requests.EXCLUSIVE
-            reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail, sharing=sharing))
+            request = Request(requests.BATCH, session=session, tail=tail, sharing=requests.BESIDE_READERS)
+            reply = await self._cell.ask(request)
         ends, now_s = reply.facts.get("ends", ()), self._loop.time()
         if len(ends) == len(members):
             for member, start, end in zip(members, [0, *ends], ends, strict=False):

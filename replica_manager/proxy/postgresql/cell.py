@@ -56,7 +56,7 @@ class Cell:
         self._pool, self._signer = ClientPool(port, mark_for), Signer(secret)
         self.ownership, self._name = Ownership(), os.urandom(8)
         self._has_owners = self._is_watching = False
-        """A state has owners from revision 2 on. Until a reply has shown that, requests suit an older image."""
+        """A state has owners from revision 2 on. Until a reply has shown that, requests name no proxy."""
         self._handover_term, self._handed_over = 0, asyncio.Event()
         """The latest term of the locks in which this proxy has waited for a former owner, and the end of that wait."""
         self._committing = asyncio.Lock()
@@ -119,7 +119,7 @@ class Cell:
 
     async def look_up(self, key: bytes) -> bytes:
         """Return what one replica has under a key, without a vote; or nothing."""
-        payload = self._signer.encode(Request(extras.LOOK_UP, tail=key)).data
+        payload = self._signer.encode(Request(extras.LOOK_UP, tail=key))
         data = bytes((await self._pool.send(payload))[1])
         return data.partition(b"\r\n\r\n")[2] if data.startswith(extras.FOUND) else b""
 
@@ -190,14 +190,13 @@ class Cell:
 
     async def _send(self, request: Request, *, may_commit: bool) -> Reply:
         """Send a request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
-        unsigned, local_name = partial(self._signer.encode_unsigned, request), ""
+        unsigned = partial(self._signer.encode_unsigned, request)
         for attempt in range(_ATTEMPTS_MAX):
             if (answer := await self._pool.send_checked(unsigned, is_read=not request.must_be_ordered)) is None:
-                payload, local_name = self._signer.encode(request)
-                answer = await self._pool.send(payload)
+                answer = await self._pool.send(self._signer.encode(request))
             outcome, data = answer
             if outcome is Outcome.ANSWERED:
-                return _decoded(data, local_name)
+                return _decoded(data)
             if may_commit and outcome in (Outcome.UNDECIDED, Outcome.REPLY_LOST, Outcome.DISPUTED):
                 raise UnknownOutcome
             if outcome is Outcome.DISPUTED or (outcome is Outcome.VOID and attempt):
@@ -233,15 +232,11 @@ class Cell:
         task.add_done_callback(end)
 
 
-def _decoded(data: bytes, local_name: str) -> Reply:
+def _decoded(data: bytes) -> Reply:
     reply = requests.decode_reply(data)
-    if reply is None and local_name:
-        text = "is not supported by an image of release 0.3.0; rebuild the image, and run `spare service upgrade`"
-        raise SqlError("0A000", f"{local_name} {text}")
     if reply is None:
-        raise SqlError(
-            "08004", "the cell refuses this proxy: its image must have `serve = true` and the same front_key"
-        )
+        needs = "must have `serve = true` and the same front_key, and be of release 0.5.0 or later"
+        raise SqlError("08004", f"the cell refuses this proxy: its image {needs}")
     if reply.status == requests.FAILED:
         raise decode_error(reply.output[HEAD.size :])
     return reply

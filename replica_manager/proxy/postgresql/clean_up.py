@@ -11,6 +11,7 @@ from itertools import islice
 
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.wire import SqlError
+from replica_manager.proxy.postgresql.phases import Need
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Steps
 from replica_manager.proxy.postgresql.transaction import Transaction
@@ -54,6 +55,7 @@ class CleanUp:
         """With the turn taken, a session that was committing knows its schema."""
         calls = [b"CALL spare_capture.drop_temporary('%d')" % one for one in schemas if not self._is_in_use(one)]
         if calls:
+            session.transaction.known.require(Need.ALL)
             await session.run(next(Steps().feed(ToServer.QUERY, b"; ".join(calls) + b"\0")))
 
     async def _await_gap(self, own: Transaction) -> None:

@@ -29,13 +29,9 @@ from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 _BUFFER_BYTES = 1 << 16
 _WARNING_INTERVAL_S = 3600
 _OUTDATED = (
-    "warning: the cell's image or database is of release 0.4.0 or earlier, so concurrent transactions can lose locks "
-    "or get wrong results without an error. Run `spare image build .` and "
-)
-_AFTER_0_3 = "`spare service upgrade`."
-_AFTER_0_4 = (
-    "`spare image roll` if the image is old. Then run `spare service run finish-upgrade`, and restart the proxy. "
-    "With untrusted hosts, run `spare service upgrade` instead of those two commands."
+    "warning: the database has revision 1, so concurrent transactions can lose locks or get wrong results without an "
+    "error. Run `spare service run finish-upgrade`, and restart the proxy. With untrusted hosts, run "
+    "`spare service upgrade` instead."
 )
 _login = ContextVar("login", default=(0, 1))
 """The OID of the role whose password the task of a connection has checked, and the revision of the cell's state."""
@@ -107,7 +103,7 @@ class Database:
             and (now_s := asyncio.get_running_loop().time()) >= self._next_warning_s
         ):
             self._next_warning_s = now_s + _WARNING_INTERVAL_S
-            self._warn(_OUTDATED + (_AFTER_0_4 if "role" in reply.facts else _AFTER_0_3))
+            self._warn(_OUTDATED)
         return reply.output.decode() or None
 
     def cancel(self, key: bytes) -> None:

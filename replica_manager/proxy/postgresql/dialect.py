@@ -24,7 +24,6 @@ _EXCLUDES_READERS = re.compile(
     rb"(?:(?:alter|drop|refresh) (?:table|(?:materialized )?view)|(?:truncate|lock)(?: table)?|cluster) (?:if exists )?"
     rb"(?P<tables>%s(?:, %s)*)(?P<weaker_mode>in (?!access exclusive ))?" % (_TABLE, _TABLE)
 )
-_LOCKS = re.compile(rb"^lock | for (?:no key |key )?(?:update|share) ")
 _LOCKS_AS_READER = re.compile(rb"lock .* in access share mode (nowait )?$")
 _READ_ONLY = re.compile(rb"(begin|start transaction|set transaction) .*read only ")
 _CONTROLS = re.compile(rb"(begin|start|commit|end|rollback|abort|savepoint|release) |set (session |local )?transaction")
@@ -74,8 +73,6 @@ class Traits(NamedTuple):
     form: int = 0
     """For a query: a hash of all but its constants."""
     refusal: SqlError | None = None
-    may_lock: bool = False
-    """Only for an image of release 0.3.0, which does not report locks."""
     is_exclusive: bool = False
     """Only a hint: a domain refuses such a statement beside other transactions."""
     is_read_only: bool = False
@@ -121,7 +118,6 @@ def traits_of(tokens: list[bytes]) -> Traits:
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
         awaits_data=first == b"copy" and b" from std" in outline,
         locked=frozenset() if is_query else _excluded_tables(tokens),
-        may_lock=_LOCKS.search(outline) is not None,
         controls_transaction=controls_transaction,
         is_strict=begins and (b"serializable" in tokens or b"repeatable" in tokens),
         is_exclusive=first in _DEFINING,

@@ -75,8 +75,6 @@ class Known:
     has_changed_session: bool = False
     has_prepared: bool = False
     """It has run PREPARE or DEALLOCATE, which outlast a rollback, and the cell has not yet reported their result."""
-    keeps_queries: bool = False
-    """An image of release 0.3.0 reports only the first call of a function that changes the session."""
     is_strict: bool = False
     """It is above READ COMMITTED."""
     has_snapshot: bool = False
@@ -182,10 +180,6 @@ class Known:
         if "timeouts" in facts:
             self.timeouts = Timeouts(*facts["timeouts"])
             self.has_locks = facts["has_locks"]
-        else:
-            self.has_locks |= any(statement.may_lock for statement in statements)
-            if "is_stateful" in facts:
-                self.keeps_queries |= any(statement.head[0] != b"set" for statement in statements)
         self.is_strict = facts.get("is_strict", False)
         self.has_cursors = facts.get("has_cursors", False) and "has_closed" not in facts
         self.has_read |= facts.get("has_read", False)

@@ -59,7 +59,12 @@ class Route:
         self._wait = self._waiter.wait
         has_written = transaction.transcript.writes
         self._demand = Demand(
-            step, self._known, transaction.state.image, self._turn.locked, has_written=has_written, only_ends=only_ends
+            step,
+            self._known,
+            self._turn.locked,
+            reports_tables=transaction.state.reports_tables,
+            has_written=has_written,
+            only_ends=only_ends,
         )
         self._is_committing = self._has_queued = False
 
@@ -185,12 +190,12 @@ class Route:
     def _show_tables(self, way: Way) -> None:
         """Put the table locks of others into the step's context. If it is too late for that, a conflict may follow."""
         own, state = self._own, self._own.state
-        duty, mode_min = table_duty(way, self._demand, state.image)
-        others = self._shared.tables.of_others(own.process_id, mode_min) if state.image.has_readers else ()
+        duty, mode_min = table_duty(way, self._demand, reports_tables=state.reports_tables)
+        others = self._shared.tables.of_others(own.process_id, mode_min)
         if (
             self._turn.locked
             and way in (Way.ALONE, Way.LATEST)
-            and state.image.reports_tables
+            and state.reports_tables
             and not self._demand.sees_sessions
         ):
             others += tuple(sorted(map(lock_by_name, self._turn.locked)))

@@ -15,7 +15,6 @@ from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.protocol.sql.tables import ACCESS_EXCLUSIVE, ACCESS_SHARE, CHECK, HOLD, REPORT, ROW_SHARE, SHARE
 from replica_manager.proxy.postgresql.limits import Limits
 from replica_manager.proxy.postgresql.phases import Known, Need, Phase
-from replica_manager.proxy.postgresql.session_state import Image
 from replica_manager.proxy.postgresql.steps import Step
 
 _MAY_TAKE_ADVISORY_LOCK = re.compile(rb"_advisory_(?:xact_)?lock\w*\(")
@@ -46,7 +45,7 @@ class Way(Enum):
 class Situation(NamedTuple):
     """What a choice depends on besides the step and `Known`."""
 
-    image: Image
+    reports_tables: bool
     is_concurrent: bool
     status: bytes
     has_turn: bool
@@ -64,7 +63,7 @@ class Demand:
     """What a step needs, as far as its text and the refusals of the replicas have shown."""
 
     def __init__(
-        self, step: Step, known: Known, image: Image, locked: set[bytes], *, has_written: bool, only_ends: bool
+        self, step: Step, known: Known, locked: set[bytes], *, reports_tables: bool, has_written: bool, only_ends: bool
     ) -> None:
         """`locked` is `Turn.locked`."""
         statements = step.executed
@@ -76,7 +75,7 @@ class Demand:
             not self.has_block or bool(statements and statements[-1].ends)
         )
         self.writes = has_written or any(statement.may_write for statement in statements)
-        self.lock_mode = self._mode_for_proxy(known) if image.reports_tables and not has_written else 0
+        self.lock_mode = self._mode_for_proxy(known) if reports_tables and not has_written else 0
         """The highest mode of LOCK TABLE, if the proxy can hold the locks. The step is then a read (C11)."""
         self.writes &= not self.lock_mode
         self.takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
@@ -129,14 +128,14 @@ def choose_way(demand: Demand, known: Known, situation: Situation, limits: Limit
         return Way.ROUND
     if known.phase is Phase.IN_ROUND:
         return Way.LEAVE_ROUNDS
-    return Way.TURN if situation.image.has_readers and known.need < Need.ALL else Way.EXCLUSIVE
+    return Way.TURN if known.need < Need.ALL else Way.EXCLUSIVE
 
 
 def _way_to_read(demand: Demand, known: Known, situation: Situation) -> Way:
     needs_place = demand.needs_pin or demand.needs_turn or demand.lock_mode or known.has_checked_query
     if situation.status == IDLE and demand.may_end and not (needs_place or demand.takes_locks):
         return Way.ALONE
-    if not situation.image.has_readers or situation.was_exclusive:
+    if situation.was_exclusive:
         return Way.EXCLUSIVE
     if not situation.is_concurrent or known.is_strict:
         return Way.PIN
@@ -144,7 +143,7 @@ def _way_to_read(demand: Demand, known: Known, situation: Situation) -> Way:
         return Way.PIN  # The parts of a pipeline are one query.
     if demand.takes_locks and (known.has_table_locks or demand.lock_mode) and not known.has_cursors:
         return Way.BRIEF_PIN  # As a writer, it would have to take its table locks in the replicas.
-    can_stay_reader = situation.image.reports_tables and known.phase is Phase.UNPLACED and not demand.may_end
+    can_stay_reader = situation.reports_tables and known.phase is Phase.UNPLACED and not demand.may_end
     if demand.takes_locks and situation.is_turn_free and can_stay_reader and not known.has_cursors:
         return Way.BRIEF_PIN  # As a writer, it would delay a migration, and then conflict with it.
     if demand.takes_locks or (known.phase is Phase.ON_PIN and (known.has_locks or known.has_cursors)):
@@ -158,7 +157,7 @@ def _fits_round(demand: Demand, known: Known, situation: Situation, limits: Limi
     Without concurrent writers, only whole transactions share a round, and only if they would have to wait.
     """
     step = demand.step
-    if not situation.is_concurrent and (demand.has_block or not situation.image.has_readers or situation.is_turn_free):
+    if not situation.is_concurrent and (demand.has_block or situation.is_turn_free):
         return False
     if known.need > Need.ROUND or known.is_strict or situation.has_turn or situation.is_staged:
         return False
@@ -173,9 +172,9 @@ def _fits_round(demand: Demand, known: Known, situation: Situation, limits: Limi
     )
 
 
-def table_duty(way: Way, demand: Demand, image: Image) -> tuple[str, int]:
+def table_duty(way: Way, demand: Demand, *, reports_tables: bool) -> tuple[str, int]:
     """Return what a step must do about table locks, and the lowest mode of those that it may conflict with."""
-    duty = REPORT if image.reports_tables and not (demand.may_end or demand.writes) else CHECK
+    duty = REPORT if reports_tables and not (demand.may_end or demand.writes) else CHECK
     if way is Way.EXCLUSIVE:
         return duty, ACCESS_SHARE
     if way in (Way.ROUND, Way.TURN):

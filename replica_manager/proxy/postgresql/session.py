@@ -16,7 +16,6 @@ from exec_wrapper.protocol.sql.requests import (
     IDLE,
     IN_BLOCK,
     PROBE,
-    READ,
     Reply,
     Timeouts,
 )
@@ -86,7 +85,12 @@ class Session:
     """One client's session. A `SqlError` from a method ends it; the errors of statements are part of the answers."""
 
     def __init__(
-        self, shared: Shared, process_id: int, parameters: dict[str, str], role: int = 0, revision: int = 1
+        self,
+        shared: Shared,
+        process_id: int,
+        parameters: dict[str, str],
+        role: int = 0,
+        revision: int = requests.REVISION,
     ) -> None:
         """See `SessionState` for the arguments."""
         self._shared, self._locks, self._process_id = shared, shared.locks, process_id
@@ -179,9 +183,7 @@ class Session:
 
     async def greet(self) -> bytes:
         """Return the ParameterStatus messages."""
-        reply = await run_apart(
-            self.transaction, message(requests.GREET) + _SYNC, PROBE if self._state.image.has_probes else READ
-        )
+        reply = await run_apart(self.transaction, message(requests.GREET) + _SYNC, PROBE)
         self._state.record(reply.facts)
         return reply.output
 
@@ -376,7 +378,7 @@ class Session:
                 self._state.record({"sequences": facts["sequences"]})
             transcript.end_round_step(reply.digest, facts.get("drawn", []))
         else:
-            is_essential, beginning = known.keeps_queries or not step.is_plain(reply), step.sole_beginning(reply)
+            is_essential, beginning = not step.is_plain(reply), step.sole_beginning(reply)
             is_holder = known.has_table_locks and not known.is_strict
             if (
                 is_holder
@@ -390,11 +392,7 @@ class Session:
                 self.transaction.drop_queries()
         if reply.status == requests.COPYING:
             self.transaction.begin_step(b"")
-        elif (
-            self.transaction.is_over
-            and self._state.image.has_readers
-            and not (self.transaction.has_turn and transcript.writes)
-        ):
+        elif self.transaction.is_over and not (self.transaction.has_turn and transcript.writes):
             self._end_transaction()
             self._abort(CANCELED())
         elif self.transaction.is_over:

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from exec_wrapper.protocol.sql.extras import with_inputs
 from exec_wrapper.protocol.sql.requests import (
@@ -18,42 +18,19 @@ from exec_wrapper.protocol.sql.tables import TableView
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
 
-class Image(NamedTuple):
-    """What the cell's image supports, as its reply to a login shows. The defaults are those of release 0.3.0."""
-
-    has_readers: bool = False
-    """It has pins and rounds. Otherwise every transaction block runs exclusively."""
-    has_probes: bool = False
-    """It can probe a step that waits for the turn (T8)."""
-    saves_rollbacks: bool = False
-    """A rollback keeps sequence values and PREPARE statements (T5)."""
-    checks_writes: bool = False
-    """A replay compares the rows that each step writes, and its notifications."""
-    reports_tables: bool = False
-    """A read reports its tables, so that the proxy can hold their locks (C11)."""
-
-
-def image_of(role: int, revision: int) -> Image:
-    """Release 0.3.0 does not report the role. The state of release 0.4.0 has revision 1."""
-    return Image(
-        has_readers=bool(role),
-        has_probes=bool(role),
-        saves_rollbacks=bool(role),
-        checks_writes=revision > 1,
-        reports_tables=revision > 1,
-    )
-
-
 class SessionState:
     """What the cell has reported about a session. Nothing else changes it (docs/internals/rules/postgresql.md, T1)."""
 
     def __init__(
         self, locks: AdvisoryLocks, process_id: int, parameters: dict[str, str], role: int, revision: int
     ) -> None:
-        """`parameters` are those of the startup message. `role` is 0 if the image does not know `Options`."""
+        """`parameters` are those of the startup message. `role` is 0 in a session that the proxy runs for itself."""
         assert OPTIONS not in parameters, "T6: no client chooses the role of its session"
         self._locks, self._process_id, self.role = locks, process_id, role
-        self.image = image_of(role, revision)
+        self.checks_writes = revision > 1
+        """Whether a replay compares the rows that each step writes, and its notifications."""
+        self.reports_tables = revision > 1
+        """Whether a read reports its tables, so that the proxy can hold their locks (C11)."""
         self._parameters = dict(sorted(parameters.items()))
         self._setup: list[object] = []
         self._sequences: dict[str, object] = {}

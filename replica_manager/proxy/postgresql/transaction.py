@@ -66,7 +66,7 @@ class Transaction:
     ) -> None:
         self.shared, self.state, self.process_id = shared, state, process_id
         self.cancel_step, self._end_session = cancel_step, end_session
-        self.is_concurrent = shared.has_concurrent_writers and state.image.has_readers
+        self.is_concurrent = shared.has_concurrent_writers
         """Whether READ COMMITTED means what it means in PostgreSQL."""
         self.status, self.known, self.transcript = IDLE, Known(), self._new_transcript(b"", b"")
         self.seen_locks = -1
@@ -109,7 +109,7 @@ class Transaction:
         """For `choose_way`."""
         transcript, holder = self.transcript, self.shared.turn.holder
         return Situation(
-            self.state.image,
+            self.state.reports_tables,
             self.is_concurrent,
             self.status,
             has_turn=holder is self,
@@ -185,7 +185,7 @@ class Transaction:
             step,
             self._commit_count,
             has_portal=step.leaves_rows(reply) and (writes or self.pin is not None),
-            has_unchecked_writes=(writes or may_have_notified) and not self.state.image.checks_writes,
+            has_unchecked_writes=(writes or may_have_notified) and not self.state.checks_writes,
         )
         self.note_progress()
 
@@ -237,7 +237,7 @@ class Transaction:
 
     def _new_transcript(self, steps: bytes, key: bytes) -> Transcript:
         transcript = Transcript(self.shared.cell, steps, key)
-        transcript.sharing = requests.BESIDE_READERS if self.state.image.has_readers else requests.EXCLUSIVE
+        transcript.sharing = requests.BESIDE_READERS
         return transcript
 
     # ── giving way ──
@@ -389,7 +389,7 @@ class Transaction:
         if was_member:
             self._roll_back(self.shared.rounds.leave(self, transcript.key, keeps_locks=keeps_locks), None)
             return
-        leaves_traces = self.state.image.saves_rollbacks and (transcript.writes or self.known.has_changed_session)
+        leaves_traces = transcript.writes or self.known.has_changed_session
         if not leaves_traces or (rollback := transcript.take_rollback()) is None:
             turn.release(self)
             return

@@ -77,8 +77,8 @@ class Waiter:
     def _holders_of(self, lock: str) -> list[object]:
         """Return the waiting transactions that hold a lock.
 
-        An older image does not name the lock. All holders of advisory locks then count, but only if they all wait for
-        one.
+        At revision 1, only a round names the lock. Without a name, all holders of advisory locks count, but only if
+        they all wait for one.
         """
         shared, process_id = self._shared, self._own.process_id
         locks = shared.tables if is_table_lock(lock) else shared.locks
@@ -133,7 +133,8 @@ class Waiter:
     ) -> Reply | None:
         """Wait until `given` is done or `may_pass` returns True. Return the step's reply if a probe has answered it."""
         own, turn, wait = self._own, self._turn, self.wait
-        is_probed, own.awaited_lock = not own.state.image.has_probes, "transactionid"
+        is_probed = False
+        own.awaited_lock = "transactionid"
 
         def is_over() -> bool:
             return given.done() or bool(may_pass and may_pass())
@@ -165,7 +166,9 @@ class Waiter:
     async def await_readers(self, limit_s: float) -> bool:
         """Return whether the readers of this moment have ended within the limit."""
         own, pins, started_s = self._own, self._shared.pins, self._shared.now_s()
-        is_probed, awaited, own.awaited_lock = not own.state.image.has_probes, pins.users(), "relation"
+        is_probed = False
+        awaited = pins.users()
+        own.awaited_lock = "relation"
         with self._waiting(lambda: (Awaited.PLACE, pins.readers_among(awaited) if limit_s == math.inf else [])):
             while awaited and own.known.phase is not Phase.LOST:
                 if (waited_s := self._shared.now_s() - started_s) > limit_s:

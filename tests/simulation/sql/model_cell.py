@@ -24,7 +24,6 @@ class Replicas(NamedTuple):
     """The behaviour of the replicas. Sizes are counted in rows."""
 
     revision: int = 2
-    """1 is an image of release 0.4.0. With 0, the proxy takes it for one of 0.3.0, but still gets all facts of 1."""
     outages: tuple[Outcome, ...] = ()
     outage_rate: float = 0
     rebuild_rate: float = 0
@@ -115,8 +114,7 @@ class ModelCell:
             case requests.CHECK_TERMS:
                 pass
             case requests.VERIFIER:
-                revision = self.replicas.revision
-                return Reply(facts={"schemas": self.schemas, "role": min(revision, 1), "revision": max(revision, 1)})
+                return Reply(facts={"schemas": self.schemas, "role": 1, "revision": self.replicas.revision})
             case requests.CANCEL:
                 self._canceled.add(request.attempt)
             case requests.STAGE:

@@ -21,11 +21,8 @@ EVENTS = (
 )
 """Each must occur in a campaign."""
 _OUTAGES = [Outcome.UNAVAILABLE, Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED, Outcome.REPLY_LOST]
-_FIRST_REVISIONS = {
-    **dict.fromkeys(["exceptions", "migrations", "table locks", "truncation", "unordered cursors"], 2),
-    **dict.fromkeys(["payloads", "sequences"], 1),
-}
-"""An older image cannot keep the rules for these topics."""
+_FROM_REVISION_2 = ("exceptions", "migrations", "table locks", "truncation", "unordered cursors")
+"""Revision 1 cannot keep the rules for these topics."""
 _SLACK_S, _PATIENCE_S = 6, 90
 
 
@@ -43,9 +40,9 @@ def draw_options(seed: int, topics: list[str] | None = None) -> Options:
     idle_s = chance.choice([0.05, 0.2, 0.5, 1, 10])
     pauses_s = [0] * 20 + [TICK_S] * 10 + [0.1] * 4 + chance.choice([[], [0.5, 0.5, 1.5 * idle_s], [0.5, 8]])
     interruptions_s = [ticks * TICK_S for ticks in (0, 0, 1, 2, 4, 50)]
-    revision = chance.choice([2] * 10 + [1, 0])
+    revision = chance.choice([2] * 10 + [1, 1])
     topics = topics or draw_topics(chance) + ["temporary tables"] * (random.Random(f"schema {seed}").random() < 0.2)
-    topics = [one for one in topics if revision >= _FIRST_REVISIONS.get(one, 0)]
+    topics = [one for one in topics if revision > 1 or one not in _FROM_REVISION_2]
     absence_s = 7 * idle_s + _SLACK_S
     plan = Plan(topics, chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S, absence_s)
     replicas = Replicas(
@@ -89,7 +86,7 @@ async def _run(options: Options, chance: random.Random, trace: Callable[[str], N
 
     await Workload(options.plan, chance, record, connect).run(end_faults)
     revision = options.replicas.revision
-    is_concurrent = options.concurrent_writers and revision > 0
+    is_concurrent = options.concurrent_writers
     conditions = Conditions(is_concurrent, options.idle_s, has_outages, revision < 2, has_large_steps(options.limits))
     Judge(record, conditions).check()
     await asyncio.sleep(_SLACK_S)

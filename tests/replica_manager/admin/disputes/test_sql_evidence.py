@@ -23,7 +23,7 @@ SIGNER = Signer(b"key" + SEPARATOR + b"former")
 def request(*messages: bytes) -> bytes:
     """Return a request as the proxy sends it during a key rotation, when its head is longest."""
     session = b'[{"user": "%b"}]' % (b"u" * 63)
-    return SIGNER.encode(Request(requests.COMMIT, session=session, tail=b"".join(messages))).data
+    return SIGNER.encode(Request(requests.COMMIT, session=session, tail=b"".join(messages)))
 
 
 def query(text: bytes) -> bytes:
@@ -70,7 +70,7 @@ def test_differing_updates_show_the_transaction_and_the_row(capsys: pytest.Captu
 def test_a_round_shows_its_new_steps_and_their_rows(capsys: pytest.CaptureFixture[str]) -> None:
     texts = b"DELETE FROM earlier", b"UPDATE t SET password = 'hunter22'", b"SELECT balance FROM t"
     record, *steps = (rounds.RoundStep(bytes(8), bytes(8), data=query(text)) for text in texts)
-    sent = SIGNER.encode(rounds.round_request(bytes(8), rounds.NO_BASE, record.encode(), steps, True)).data
+    sent = SIGNER.encode(rounds.round_request(bytes(8), rounds.NO_BASE, record.encode(), steps, True))
     replies = ([Reply(requests.BLOCKED), requests.decode_reply(reply(balance=one))] for one in (250, 999))
     sides = [(Reply(requests.EXECUTED_ROUND, rounds.join_replies(one)).encode(), b"") for one in replies]
     print_explanation({"sequence": 7}, make_dispute(*sides, sent), is_disputed=True)
@@ -91,8 +91,8 @@ def test_a_round_shows_its_new_steps_and_their_rows(capsys: pytest.CaptureFixtur
         request(bound(b"UPDATE users SET api_key = $1", SECRET)),
         request(message(b"B", bytes(4) + encode_row([SECRET]))),
         request(query(b"COPY t FROM STDIN"), message(b"d", SECRET)),
-        SIGNER.encode(Request(requests.STAGE, tail=query(SECRET))).data,
-        Request(requests.STAGE, tail=query(SECRET)).encode(b"key"),  # from a proxy of release 0.3.0
+        SIGNER.encode(Request(requests.STAGE, tail=query(SECRET))),
+        Request(requests.STAGE, tail=query(SECRET)).encode(),  # without a signature
     ],
 )
 def test_no_credential_of_a_request_is_shown(sent: bytes) -> None:

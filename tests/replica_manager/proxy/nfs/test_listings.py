@@ -27,7 +27,7 @@ def disturb(nfs, directory, name, action):
 
 @pytest.mark.parametrize("seed", [*range(8), *map(long, range(8, 60))])
 def test_a_listing_has_the_entries_from_its_beginning(nfs, monkeypatch, seed):
-    """Each call goes through a new proxy. With an odd seed, the first cookie is one of release 0.4.0."""
+    """Each call goes through a new proxy. With an odd seed, the first cookie has no end."""
     rng, directory = random.Random(seed), nfs.mkdir(b"d")
     monkeypatch.setattr(listings, "PROBE_BYTES", rng.choice([140, 300, 2048]))
     names = [b"%d" % number for number in range(rng.randrange(1, 80))]
@@ -58,19 +58,6 @@ def test_a_listing_has_the_entries_from_its_beginning(nfs, monkeypatch, seed):
         return seen
 
     assert asyncio.run(scenario()) == [b".", b"..", *names]
-
-
-def test_release_0_4_0_can_continue_a_listing_while_a_downgrade_is_possible(nfs):
-    """Its proxy passes each cookie on unchanged."""
-
-    async def first_cookie():
-        (proxy := Proxy(nfs)).relay.ends_listings = False
-        _, results = await Program(proxy).call(Procedure.READDIR, TOP, wide(0), wide(0), 140)
-        return results[2][0][2]
-
-    nfs.create(b"a")
-    entries = nfs.call(Procedure.READDIR, TOP, wide(asyncio.run(first_cookie())), wide(0), 4000)[2]
-    assert [name for _, name, _ in entries] == [b"..", b"a"]
 
 
 def test_a_cookie_with_an_end_is_refused_if_a_proxy_passes_it_on(nfs):

@@ -9,17 +9,16 @@ from replica_manager.proxy.postgresql.deadlocks import Awaited, Edges, Remedy, b
 from replica_manager.proxy.postgresql.limits import Limits
 from replica_manager.proxy.postgresql.phases import Known, Need, Phase
 from replica_manager.proxy.postgresql.routing import Demand, Situation, Way, choose_way, record_refusal
-from replica_manager.proxy.postgresql.session_state import image_of
 from replica_manager.proxy.postgresql.steps import Steps
 
-USUAL = Situation(image_of(1, 2), True, requests.IDLE, False, True, False, True, False, 0, 0)
+USUAL = Situation(True, True, requests.IDLE, False, True, False, True, False, 0, 0)
 
 
 def ways(text, *refusals, known=None, **changes):
     """Return the first way, and the one after each refusal."""
     known, situation, found = known or Known(), USUAL._replace(**changes), []
     step = next(Steps().feed(b"Q", text.encode() + b"\0"))
-    demand = Demand(step, known, situation.image, set(), has_written=False, only_ends=False)
+    demand = Demand(step, known, set(), reports_tables=situation.reports_tables, has_written=False, only_ends=False)
     for status in [*refusals, requests.POSTPONED]:
         demand.has_stopped_reading = True
         found.append(choose_way(demand, known, situation, Limits()))
@@ -33,10 +32,10 @@ def test_each_refusal_leads_to_a_costlier_way():
     assert ways("BEGIN; SELECT f()", requests.NEEDS_PIN, requests.WRITES) == [Way.LATEST, Way.PIN, Way.TURN]
 
 
-def test_a_way_is_one_that_the_image_supports():
+def test_a_way_is_one_that_the_revision_supports():
     lock = "BEGIN; LOCK t IN ROW SHARE MODE"
-    found = [ways(lock, image=image_of(*login), is_concurrent=False) for login in ((0, 1), (1, 1), (1, 2))]
-    assert found == [[Way.EXCLUSIVE], [Way.TURN], [Way.PIN]]
+    found = [ways(lock, reports_tables=reports, is_concurrent=False) for reports in (False, True)]
+    assert found == [[Way.TURN], [Way.PIN]]
 
 
 def test_a_large_transaction_keeps_its_isolation_level():

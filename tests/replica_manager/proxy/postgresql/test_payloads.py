@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from exec_wrapper.adapters.sql.adapter import request_decoder
 from exec_wrapper.protocol.checked_requests import encode_mark
 from exec_wrapper.protocol.nfs.payloads import Call, encode_payload
-from exec_wrapper.protocol.sql.requests import READ, Request, decode_request
+from exec_wrapper.protocol.sql.requests import READ, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import message
 from images.catalog import Catalog
@@ -30,11 +30,11 @@ def query(text: str) -> Request:
 
 def test_a_replica_accepts_only_what_the_front_has_signed() -> None:
     request, decode = query("SELECT 1"), request_decoder(public_half(KEY))
-    payload = Signer(KEY).encode(request).data
+    payload = Signer(KEY).encode(request)
     assert decode(payload) == request
     for at in range(payload.index(b"\r\n\r\n"), len(payload)):
         assert decode(payload[:at] + bytes([payload[at] ^ 1]) + payload[at + 1 :]) is None
-    for other in (b"", request.encode(KEY), Signer(public_half(KEY)).encode(request).data):
+    for other in (b"", request.encode(), Signer(public_half(KEY)).encode(request)):
         assert decode(other) is None
 
 
@@ -47,20 +47,6 @@ def test_n1_a_replica_accepts_a_mark_only_with_its_key_and_before_an_sql_request
     assert decode(encode_mark([other], is_read=True) + unsigned) is None
     call = encode_payload(Call(bytes(4), unsigned), is_read=True)
     assert decode(encode_mark([own], is_read=True) + call) is None
-
-
-def test_an_image_with_the_shared_secret_accepts_all_but_what_it_cannot_check() -> None:
-    for text, name in (
-        ("SELECT 'pg_locks'", ""),
-        ("SELECT 1; TABLE PG_LOCKS", "pg_locks"),
-        ("SELECT 1; Listen a", "LISTEN"),
-        ("EXPLAIN (COSTS OFF) SELECT listen", ""),
-        ("EXPLAIN SELECT", "EXPLAIN with costs or ANALYZE"),
-        ("TABLE pg_stat_activity", "pg_stat_activity"),
-        ("SELECT pg_blocking_pids(1)", "pg_blocking_pids"),
-    ):
-        payload = Signer(KEY).encode(request := query(text))
-        assert (decode_request(payload.data, KEY), payload.local_name) == (None if name else request, name)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +62,7 @@ def test_an_image_with_the_shared_secret_accepts_all_but_what_it_cannot_check() 
     ids=range(6),
 )
 def test_a_label_has_the_role_and_no_value(text: str, start: str) -> None:
-    payload = Signer(KEY).encode(query(text)).data
+    payload = Signer(KEY).encode(query(text))
     assert request_label(payload) == f"app:{start}..."
     assert is_one_request(payload, 10_000)
 
@@ -95,16 +81,16 @@ def test_no_image_has_the_secret_and_the_front_serves_both_images_of_a_rotation(
         return definition.service.secrets[PUBLIC_KEY]
 
     def accepting(line: bytes) -> list[bool]:
-        payload = Signer(line).encode(request).data
-        return [bool(decode_request(payload, first)), *(bool(request_decoder(one)(payload)) for one in (old, new))]
+        payload = Signer(line).encode(request)
+        return [bool(request_decoder(one)(payload)) for one in (old, new)]
 
     first, old = file.read_bytes().strip(), build()
     assert [run("finish", "--yes"), run("rotate"), run("rotate")] == [1, 0, 1]
     new = build()
-    assert accepting(first) == [True, True, False]
-    assert accepting(file.read_bytes()) == [True, True, True]
+    assert accepting(first) == [True, False]
+    assert accepting(file.read_bytes()) == [True, True]
     assert run("finish", "--yes") == 0
-    assert accepting(file.read_bytes()) == [False, False, True]
+    assert accepting(file.read_bytes()) == [False, True]
     assert (build(), file.stat().st_mode & 0o777) == (new, 0o600)
 
 
