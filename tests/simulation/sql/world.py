@@ -34,7 +34,7 @@ def simulate(scenario: Coroutine) -> None:
             for module in _modules_of_proxy():
                 if hasattr(module, name):
                     patch.setattr(module, name, fake)
-        signer = SimpleNamespace(encode=lambda request: (request, ""), encode_unsigned=lambda request: request)
+        signer = SimpleNamespace(encode=lambda request: request, encode_unsigned=lambda request: request)
         patch.setattr(cell, "Signer", lambda _key: signer)
         errors: list[BaseException] = []
 
