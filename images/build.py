@@ -34,7 +34,6 @@ import msgspec
 from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
 from exec_wrapper.adapters.supervisor import path_beside
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description
-from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.child_process import run
@@ -51,6 +50,7 @@ from images.manifest import (
     KERNEL_FILE,
     MANIFEST_FILE,
     MANIFEST_FORMAT,
+    RELEASE_PARAMETER,
     ROOTFS_FILE,
     ChangedProgram,
     Manifest,
@@ -64,6 +64,7 @@ from images.overlay import GUEST_ROOT, PROJECT_ROOT, BuildInputs, OverlayFile, c
 from images.progress import BuildProgress, ProgressLog, Report, open_progress
 from images.recipe import RECIPES, ImageDefinition, canonical_recipe, define_image
 from images.wheels import NO_WHEELS, Wheels, fetch_wheels
+from replica_manager.system.release import release
 
 __all__ = ["BuildProgress", "build", "build_definition", "check_tools"]
 
@@ -230,20 +231,18 @@ def _adapter_files(
     if definition.service is None:
         return ()
     contents = {file.path: file.content for file in inputs.files}
-    marks = [OverlayFile(mark, b"") for mark in MARKS]
 
     def read(path: str) -> bytes:
         return contents[os.path.normpath(f"{_SHIM}/{path}")]
 
     if definition.container is not None:
         programs = layers.portable_programs(portable.build_files(read), workshop)
-        return (*(OverlayFile(path, content, 0o755) for path, content in programs.items()), *marks)
+        return tuple(OverlayFile(path, content, 0o755) for path, content in programs.items())
     shim = layers.shim(definition.recipe.release, whole_source(read), workshop)
     supervisor = layers.supervisor(definition.recipe.release, whole_source(read, SUPERVISOR), workshop)
     return (
         OverlayFile(Description.shim_path, shim.read_bytes()),
         OverlayFile(path_beside(Description.shim_path), supervisor.read_bytes(), 0o755),
-        *marks,
     )
 
 
@@ -455,7 +454,7 @@ def describe_image(
         kernel_release=kernel.release,
         memory_mib=recipe.memory_mib,
         disk_mib=recipe.disk_mib,
-        cmdline=f"{recipe.cmdline} {COMMON_PROCESSOR}".lstrip(),
+        cmdline=f"{recipe.cmdline} {COMMON_PROCESSOR} {RELEASE_PARAMETER}={release()}".lstrip(),
         entry=recipe.entry.strip(),
         packages=parse_dpkg_status(contents.get(_DPKG_STATUS, b"").decode()),
         kernel_package=f"{recipe.kernel_package} {kernel.package_version}",

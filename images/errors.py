@@ -50,6 +50,10 @@ class ImageRefused(ImageError):
     """Raised for a fault-injecting image where fault injection is not allowed, and for an invalid program image."""
 
 
+class ImageTooOld(ImageRefused):
+    """Raised for an image that is older than the previous release."""
+
+
 class ImageCorrupt(ImageError):
     """Raised when a file of an image does not match its digest. The image must not be booted."""
 

@@ -29,6 +29,11 @@ COMMON_PROCESSOR: Final = "spare.processor=common"
 
 Up to release 0.5.0, a server chose the model. Those images keep it, so that upgraded servers agree with the others.
 """
+RELEASE_PARAMETER: Final = "spare.release"
+"""The kernel parameter whose value is the release of SPARE that has built the image; see `releases`.
+
+It is no key of the manifest, because release 0.5.0 takes a manifest with an unknown key for a damaged one.
+"""
 MANIFEST_FORMAT: Final = 1
 MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
 
@@ -60,7 +65,7 @@ class ChangedProgram(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of `manifest.json`."""
+    """The content of `manifest.json`. The keys with a default may be absent in the manifests of earlier releases."""
 
     format: int
     name: str
@@ -96,13 +101,13 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     adapter: Literal["generic"] | msgspec.UnsetType = msgspec.UNSET
     """Present in images that were built from a service description."""
     request_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
-    """From the service description; absent in images of release 0.2.0."""
+    """From the service description."""
     command_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
-    """The longest timeout of a management command; absent likewise."""
+    """The longest timeout of a management command."""
     executes_groups: bool | msgspec.UnsetType = msgspec.UNSET
     """Present if the cell may send the image envelopes of grouped writes."""
     url: str | msgspec.UnsetType = msgspec.UNSET
-    """From the service description; absent in images before release 0.4.0."""
+    """From the service description."""
     container: ContainerOrigin | msgspec.UnsetType = msgspec.UNSET
     """Present if the service description has `[container]`."""
     go_programs: tuple[ChangedProgram, ...] | msgspec.UnsetType = msgspec.UNSET

@@ -14,6 +14,7 @@ import msgspec
 from images.errors import RecipeInvalid
 from images.recipe import ImageDefinition, Recipe, RecipeFile, canonical_recipe
 from images.services.schema import SECRETS_DIRECTORY
+from replica_manager.system.release import release
 
 BUILD_FORMAT: Final = 3
 """Increment this whenever the builder produces a different image from the same inputs."""
@@ -46,7 +47,7 @@ class BuildInputs:
     project_packages: Mapping[str, str]
     """SHA-256 over the files of each of this project's packages, by name."""
     digest: str
-    """SHA-256 over the above, the recipe, and the builder's own format."""
+    """SHA-256 over the above, the recipe, and the builder's own format and release."""
 
 
 def collect_inputs(definition: ImageDefinition, project_root: Path = PROJECT_ROOT) -> BuildInputs:
@@ -147,7 +148,8 @@ def _secret_files(definition: ImageDefinition) -> Iterator[OverlayFile]:
 
 def _digest_inputs(definition: ImageDefinition, files: Iterable[OverlayFile], requirements: bytes | None) -> str:
     initrd_init = (GUEST_SCRIPTS / "initrd-init").read_bytes()
-    parts = (BUILD_FORMAT, canonical_recipe(definition), requirements, initrd_init, _digest_contents(files))
+    builder = (BUILD_FORMAT, release())
+    parts = (*builder, canonical_recipe(definition), requirements, initrd_init, _digest_contents(files))
     origins = (definition.container.origin,) if definition.container else ()
     return hashlib.sha256(msgspec.msgpack.encode((*parts, *origins))).hexdigest()
 

@@ -3,7 +3,7 @@
     checked request = PREFIX, `R` or `W`, CRLF, `!`, two public keys (32 bytes each), the request without signatures
 
 The mark says that the sender has the private halves of both keys. They are equal unless a rotation is under way. It
-begins like an operator's request, so managers since release 0.2.0 refuse it from a client. The `!` is where such a
+begins like an operator's request, so a manager refuses it from a client. The `!` is where such a
 request has its JSON, so no image takes the rest for a management command.
 
 Source: docs/internals/rules.md, N1 to N4.

@@ -342,7 +342,7 @@ class Description:
 
 
 def live_directories(description: Description) -> dict[str, Path]:
-    """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
+    """Return the directory with the files of each store, by name."""
     found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
     found.update(
         (spec.name, Path(spec.options["path"]).parent) for spec in description.stores if "is_file" in spec.options

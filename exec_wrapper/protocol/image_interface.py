@@ -15,12 +15,6 @@ SERVICE_LOGGER = "exec_wrapper.adapters.service"
 
 CONTAINER_DIGEST_PATH = "/etc/spare/container-digest"
 """Holds the digest of the image of `[container]`."""
-DUMP_READER_MARK = "/opt/spare/exec_wrapper/adapters/dumps/sources.py"
-"""This file exists if the image has `stores.dumps`. A host of release 0.3.0 looks for its directory."""
-LIVE_COPIES_MARK = "/opt/spare/exec_wrapper/adapters/stores/live_copies.py"
-"""This file exists if the image can dump the disk of a domain."""
-MARKS = (DUMP_READER_MARK, LIVE_COPIES_MARK)
-"""In release 0.3.0, these are modules. The image builder creates them as empty files."""
 
 AUTHORITY_PATH = "/usr/local/share/ca-certificates/spare-outside.crt"
 """The authority that has signed the adapter's certificate for outside hosts."""

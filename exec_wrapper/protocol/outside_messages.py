@@ -175,7 +175,6 @@ def unpack(kind: type[Record], data: bytes) -> Record:
 
 LIST, CLAIM, DONE, FAILED, RESUME, ABANDON, WORK = "list", "claim", "done", "failed", "resume", "abandon", "work"
 RENEW = "renew"
-"""An image of release 0.3.0 refuses this message."""
 DAEMON = "daemon:"
 """Begins the name of a worker that is a daemon."""
 START, RUN, STOP = "start", "run", "stop"

@@ -17,7 +17,7 @@ from exec_wrapper.stores.store import CannotResume, UnsupportedChange
 BATCH_BYTES = 256 * 1024
 """Rows are grouped into records and statements of about this size."""
 SCHEMA_CHANGE_BYTES_MAX = 8 * 1024 * 1024
-"""Up to this size, the update of a schema change is that of release 0.2.0, whose replicas may vote on it too."""
+"""Up to this size, the update of a schema change may also replace tables that the change only mentions."""
 REORDERED_TABLE_BYTES_MAX = 512 * 1024
 """Tables up to this size are kept in canonical physical order. Rewriting one takes up to about 20 ms."""
 TRANSACTION_END_TIMEOUT_S = 2.0

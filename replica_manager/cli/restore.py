@@ -22,7 +22,7 @@ from replica_manager.state.backups.catalog import Target
 @click.option(
     "--to-file", type=DataPath(path_type=Path, dir_okay=False), help="Only write the repository's state to this file."
 )
-@click.option("--accept-loss", is_flag=True, help="Leave out the archived NFS requests that the image refuses.")
+@click.option("--accept-loss", is_flag=True, help="Leave out the archived NFS and SQL requests that the image refuses.")
 @click.option("--digest", metavar="HEX", callback=not_empty, help="Expected digest of the state.")
 @click.option("--fresh", is_flag=True, help="Stop an existing cell and replace its state.")
 @host_options

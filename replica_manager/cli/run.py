@@ -133,9 +133,12 @@ def run_server_command(
         click.echo(f"running as plain Python: {reason}", err=True)
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.records.state_files.fitting import ImportedState
+    from replica_manager.server.domains.disk_images import require_supported_disks
     from replica_manager.server.replaced_member import run_unless_replaced
     from replica_manager.system.system_calls import release_large_blocks
 
+    if not bootstrap:
+        require_supported_disks(config, server_id)
     preload_hypervisor(config)
     # Full collections would traverse all loaded modules, and young ones every open request several times.
     gc.freeze()

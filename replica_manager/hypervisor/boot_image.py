@@ -8,6 +8,7 @@ lazy from images.approvals import Ledger, require_once_approved
 lazy from images.catalog import Catalog, Image
 lazy from images.errors import ImageError
 lazy from images.programs import Program, resolve_program, verify_program
+lazy from images.releases import require_supported
 lazy from replica_manager.hypervisor.lxc.container_disk import base_of_container_disk
 lazy from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 
@@ -31,6 +32,12 @@ def boot_image(config: Config, server: int, wanted: str) -> Image:
     return approved_image(catalog, wanted, ledger, server, is_fault_injection_allowed=may_misbehave)
 
 
+def supported_image(config: Config, server: int, wanted: str) -> Image:
+    """Like `boot_image`, for a domain of the cell: it also raises `ImageTooOld`."""
+    require_supported(image := boot_image(config, server, wanted))
+    return image
+
+
 def has_generic_adapter(config: Config, image: str) -> bool:
     """Return whether a domain of this image runs a wrapped service, which has management commands and periodic jobs.
 
@@ -51,10 +58,10 @@ def image_name(config: Config, server: int, wanted: str) -> str:
     """Return the `NAME-DIGEST` of the image that `server` boots or runs. A program image's files are also verified.
 
     Raises:
-        ImageError: see `boot_image` and `program_image`.
+        ImageError: see `supported_image` and `program_image`.
     """
     if not runs_command(config):
-        return boot_image(config, server, wanted).image_id
+        return supported_image(config, server, wanted).image_id
     return program_image(config, wanted).image_id
 
 
@@ -76,13 +83,14 @@ def image_of_disk(config: Config, server: int, disk: Path) -> Image:
     that name. If `[approval] public_key` is set, the image must have been approved at some time.
 
     Raises:
-        ImageError: see `boot_image`; also raised if the disk has no base image.
+        ImageError: see `supported_image`; also raised if the disk has no base image.
     """
     base = backing_file(disk) if config.hypervisor.driver == "libvirt" else base_of_container_disk(disk)
     catalog = open_catalog(config)
     image = catalog.resolve(base.parent.name if base else "", is_fault_injection_allowed=config.fault_injection)
     if config.approval.public_key:
         require_once_approved(_read_ledger(config, catalog), image.digest, image.image_id, server)
+    require_supported(image)
     return image
 
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
-import exec_wrapper.stores
 from exec_wrapper.adapters.daemons.rules import key_of, read_life
 from exec_wrapper.protocol.description import (
     CONTAINER_ROOT,
@@ -25,12 +24,13 @@ from exec_wrapper.protocol.description import (
     parse_description,
 )
 from exec_wrapper.protocol.http_messages import encode_request
-from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, DUMP_READER_MARK, LIVE_COPIES_MARK, NOTES_LOGGER
+from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, NOTES_LOGGER
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.outside_messages import read_status
 from exec_wrapper.protocol.sql.requests import FINISH_UPGRADE
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES, Selection
 from images.catalog import Catalog, Image
+from images.releases import require_supported
 from replica_manager.config.schema import Config
 from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
@@ -45,7 +45,6 @@ DEFAULT_MIGRATION: Final = "migrate"
 CONTAINER_MIGRATION: Final = "the container's migrations and entry point"
 _MOUNT: Final = "/run/spare-moving"
 _FOUND: Final = "/run/spare-found"
-_LENT_STORES: Final = "/opt/spare/exec_wrapper/stores"
 _OUTBOX_DIRECTORY: Final = "outside"
 _ABSENT: Final = ".absent"
 _START_TIMEOUT_S: Final = 24 * 3600.0
@@ -86,14 +85,13 @@ class Mover:
         self.image_id = image.image_id
         with Instance(catalog, image) as instance:
             self.description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
-            self._has_dump_reader = instance.run(["test", "-f", DUMP_READER_MARK], check=False).returncode == 0
-            self.can_read_disks = instance.run(["test", "-f", LIVE_COPIES_MARK], check=False).returncode == 0
 
     def import_site(self, sources: Mapping[str, Path], commands: Commands, target: Target) -> str:
         """Write a state file from the SQL dumps and directories in `sources`, and return its digest.
 
         Stores without a source keep the initial content from the image.
         """
+        self.require_supported()
         self.require_commands(commands)
         binds = {path: f"{_MOUNT}/{name}" for name, path in sources.items()}
         if len(binds) < len(sources):
@@ -102,23 +100,17 @@ class Mover:
             if store.name in sources and _is_single_file(store):
                 mounted = f"{binds.pop(sources[store.name])}/{Path(label(store)).name}"
                 binds |= {path: mounted + suffix for suffix, path in _with_companions(sources[store.name]).items()}
-        # An image of release 0.2.0 filters a dump by lines, which can alter its content. It gets this release's reader.
-        lends_reader = not self._has_dump_reader and any(
-            store.name in sources and not _holds_files(store) for store in self.description.stores
-        )
-        if lends_reader:
-            binds[Path(exec_wrapper.stores.__file__).parent] = _LENT_STORES
-        program = ("python3", "-B", "-m", "exec_wrapper.stores.dumps.old_images") if lends_reader else ADAPTER_COMMAND
         with _writer(target) as writer, Instance(self._catalog, self._image, binds=binds) as instance:
             for store in self.description.stores:
                 self._tell(f"{label(store)}: {sources.get(store.name, 'not given; keeping the content of the image')}")
             if OUTSIDE_STORE in sources:
                 self._tell(f"the outbox: {sources[OUTSIDE_STORE]}; a gateway will deliver what it contains")
-            _run(instance, "Loading", "load", _MOUNT, program=program, tell=self._tell)
+            _run(instance, "Loading", "load", _MOUNT, tell=self._tell)
             return self._finish(instance, commands, writer, target, service_time_us=0)
 
     def migrate(self, state: Path, commands: Commands, target: Target) -> str:
         """Write the state that results from running `commands` once on the file `state`; return its digest."""
+        self.require_supported()
         self.require_commands(commands)
         with _writer(target) as writer, self._instance_with(state, target.path.parent) as (instance, head, _):
             return self._finish(instance, commands, writer, target, head.service_time_us)
@@ -170,6 +162,10 @@ class Mover:
     def default_commands(self) -> Commands:
         """Return the description's `migrate` command, if it has one."""
         return [[command.name] for command in self.description.commands if command.name == DEFAULT_MIGRATION]
+
+    def require_supported(self) -> None:
+        """Raise `ImageTooOld` if the image can only `dump`."""
+        require_supported(self._image)
 
     def require_commands(self, commands: Commands) -> None:
         """Raise `ServiceError` unless the image has these commands."""
@@ -225,10 +221,10 @@ class Mover:
         return writer.content_digest.hex()
 
     def _finish_upgrade(self, wrapper: WrapperClient) -> None:
-        """All replicas will have this image, so a served database need not answer as an older release does."""
+        """Give a served database the latest revision."""
         reply = wrapper.execute(OperatorRequest(COMMAND, FINISH_UPGRADE).encode()).reply
         if not reply.startswith(b"HTTP/1.1 200 "):
-            self._tell("warning: the database still answers as an older release does; the proxy logs what to do")
+            self._tell("warning: the database still has revision 1; the proxy logs what to do")
 
     def _require_loads(self, path: Path) -> None:
         self._tell("loading the state file into a fresh instance")
@@ -397,11 +393,10 @@ def _run(
     instance: Instance,
     what: str,
     *arguments: str,
-    program: Sequence[str] = ADAPTER_COMMAND,
     tell: Callable[[str], None] = lambda _note: None,
 ) -> str:
     """Run an offline operation of the adapter; return its standard output. `tell` receives the notes about a dump."""
-    done = instance.run([*program, *arguments], check=False, timeout_s=None)
+    done = instance.run([*ADAPTER_COMMAND, *arguments], check=False, timeout_s=None)
     output, log = (_printable(stream) for stream in (done.stdout, done.stderr))
     for note in _lines_after(f"{NOTES_LOGGER}: ", log):
         tell(f"  note: {note.replace(f' {CONTAINER_ROOT}/', ' /')}")

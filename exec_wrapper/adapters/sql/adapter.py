@@ -38,7 +38,7 @@ from exec_wrapper.protocol.operator_requests import (
 from exec_wrapper.protocol.sql import extras, requests
 from exec_wrapper.protocol.sql.owners import lost_subjects, with_terms
 from exec_wrapper.protocol.sql.requests import HOLD, NO_TERMS, Reply, Request, decode_request
-from exec_wrapper.protocol.sql.signing import PUBLIC_KEY, SIGNATURE_HEADER, signed_data
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY, REFUSAL, SIGNATURE_HEADER, signed_data
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 from exec_wrapper.protocol.wire import UNVOTED_PREFIX
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
@@ -49,9 +49,7 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger(__name__)
 
-_NOT_THE_FRONT = http.error_reply(
-    403, "refused", "Only `spare proxy --postgres-listen` with this site's front_key is served."
-)
+_NOT_THE_FRONT = http.error_reply(403, "refused", REFUSAL)
 _HELD = http.error_reply(503, "busy", "A large transaction is committing. Nothing was changed; try again.")
 _UPGRADED = http.HttpReply(
     200,

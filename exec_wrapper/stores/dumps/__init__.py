@@ -8,6 +8,4 @@ Never:  changes a byte inside a string, a function body or COPY data; runs a cli
 `sources` unpacks a file into lines. The `dump_script` of each database splits these into statements as its own client
 would, and all rules match only the code of a statement, in which quoted text is blanked out. The database's `dump`
 executes them, and `ending` detects a dump that was cut between two statements.
-
-These modules also run in images of release 0.2.0, so they may import only each other and what `old_images` provides.
 """

@@ -2,12 +2,12 @@
 
 import logging
 
+from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.stores.store import StoreError
 
 NOTES_MAX = 50
 _TEXT_LENGTH_MAX = 400
-_log = logging.getLogger("exec_wrapper.adapters.dumps")
-"""Equal to `image_interface.NOTES_LOGGER`, which cannot be imported in an image of release 0.2.0."""
+_log = logging.getLogger(NOTES_LOGGER)
 
 
 class DumpError(StoreError):

@@ -444,8 +444,8 @@ class _Tracker:
         affected &= new.tables.keys()
         with self._refusing(undo):
             try:
-                # Prefer the update of release 0.2.0. If that is too large, replace only the affected tables.
-                replaced = affected | _tables_of_release_0_2(new, events, old_keys, self._keys)
+                # If the mentioned tables are too large, replace only the affected tables.
+                replaced = affected | _mentioned_tables(new, events, old_keys, self._keys)
                 content = self._read_tables(replaced, SCHEMA_CHANGE_BYTES_MAX) if replaced or old != new else []
             except UnsupportedChange:
                 replaced = affected
@@ -643,10 +643,10 @@ def _cascaded_tables(events: list[Event], affected: set[bytes], old: ForeignKeys
     return _followers(parents, old, new)
 
 
-def _tables_of_release_0_2(schema: Schema, events: list[Event], *all_keys: ForeignKeys) -> set[bytes]:
-    """Return the tables that release 0.2.0 replaces, often needlessly. An update includes them if they fit.
+def _mentioned_tables(schema: Schema, events: list[Event], *all_keys: ForeignKeys) -> set[bytes]:
+    """Return the tables that a statement names, or a cascade may reach. An update includes them if they fit.
 
-    Replicas of both releases vote together during a roll-out, so they must give the same update.
+    That is often needless. But images of 0.5.0 do so, and must give the same update during a roll-out.
     """
     joined = b"\n".join(event for event in events if isinstance(event, bytes) and not _MENTIONS_NO_TABLE.match(event))
     has_cascade = any(may_cascade(event, keys) for event in events if isinstance(event, Rows) for keys in all_keys)

@@ -67,10 +67,8 @@ _REMEDIES = {
 _ANY_REMEDY = "Change this statement, or its object in the source database, so that the image's PostgreSQL accepts it."
 
 
-def load_dump(path: Path, socket_directory: str, database: str, user: str, keeps_settings: bool = True) -> None:
+def load_dump(path: Path, socket_directory: str, database: str, user: str) -> None:
     """Execute the dump at `path` as `user` in `database`, which must be empty except for the schema `public`.
-
-    `keeps_settings` says whether the store's state includes the settings of ALTER DATABASE.
 
     Raises:
         DumpError: the dump is refused. The database then holds a part of it.
@@ -80,7 +78,7 @@ def load_dump(path: Path, socket_directory: str, database: str, user: str, keeps
     connection = psycopg2.connect(host=socket_directory, user=user, dbname=database, client_encoding="UTF8")
     with closing(connection), opened(path, _restored, notes) as script:
         connection.autocommit = True
-        _Loader(connection, script, notes, keeps_settings).run()
+        _Loader(connection, script, notes).run()
 
 
 def _restored(archive: Path) -> Iterator[bytes]:
@@ -97,9 +95,8 @@ def _restored(archive: Path) -> Iterator[bytes]:
 class _Loader:
     """Executes one script."""
 
-    def __init__(self, connection: Any, script: Script, notes: Notes, keeps_settings: bool) -> None:
+    def __init__(self, connection: Any, script: Script, notes: Notes) -> None:
         self._connection, self._notes, self._is_transcoded = connection, notes, script.is_transcoded
-        self._keeps_settings = keeps_settings
         self._splitter = Splitter(script.lines)
         self._pieces = iter(self._splitter)
         self._ending = Ending(POSTGRESQL, notes)
@@ -139,7 +136,7 @@ class _Loader:
         """Give this database the settings of the one that was loaded, as far as the service may make them."""
         own = quote_ident(self._connection.info.dbname, self._connection).encode()
         for database, statement, found in self._settings:
-            is_wanted = self._keeps_settings and found[1] and (database is None or database in self._filled)
+            is_wanted = found[1] and (database is None or database in self._filled)
             if not (is_wanted and self._attempt(statement.replaced(*found.span(1), own).text)):
                 name = shown(statement.text[slice(*found.span(2))])
                 self._notes.add(f"the setting {name} is left out; add it to `settings` under [postgresql]")

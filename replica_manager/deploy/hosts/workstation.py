@@ -4,6 +4,7 @@ import io
 import re
 import stat
 import tarfile
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from email.parser import BytesHeaderParser
 from pathlib import Path
@@ -18,6 +19,7 @@ from images.manifest import file_digest
 from images.programs import resolve_program, verify_program
 from images.progress import BuildProgress
 from images.recipe import VARIANT_SEPARATOR, recipe_names
+from images.releases import require_supported
 from images.services.schema import DESCRIPTION_FILE, template_names
 from replica_manager.config.loader import read_text
 from replica_manager.config.schema import Config
@@ -25,7 +27,7 @@ from replica_manager.config.syntax import parse
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.facts import Copy, Package, Request, Supplies, Survey
 from replica_manager.deploy.hosts.layout import import_file, referenced_files
-from replica_manager.hypervisor.boot_image import boot_image, runs_command
+from replica_manager.hypervisor.boot_image import runs_command, supported_image
 from replica_manager.services.site import open_site
 from replica_manager.system.directories import data_directory
 from replica_manager.system.release import DISTRIBUTION
@@ -88,8 +90,10 @@ def gather(survey: Survey, catalog: Path) -> Supplies:
     """Return all supplies but the keys. Nothing is changed.
 
     Raises:
-        DeployError, ImageError: a file is missing, or an image is not approved.
+        DeployError, ImageError: a file is missing, or an image is not approved or too old.
     """
+    if not (survey.request.discard_state or survey.request.prepares_upgrade):
+        _require_supported_domains(survey, catalog)
     config, there = survey.config, Path(survey.config.hypervisor.image_dir)
     entries = sorted(catalog.glob("[a-z]*-*")) if catalog.is_dir() else []
     approvals = sorted((catalog / APPROVALS).glob(f"[!.]*{SUFFIX}")) if config.approval.public_key else []
@@ -105,6 +109,18 @@ def gather(survey: Survey, catalog: Path) -> Supplies:
         files=list(_files(survey)),
         is_description_newer=any(_is_outdated(survey, catalog / image) for image in chosen.values() if image),
     )
+
+
+def _require_supported_domains(survey: Survey, catalog: Path) -> None:
+    """Refuse a cell that runs too old an image, whichever one its file selects. A server that may lie is not enough."""
+    counts = Counter(
+        image
+        for member in survey.members
+        for image in {domain.image for domain in survey.status_of(member).own_domains if domain.role != "retired"}
+    )
+    for image in Catalog(catalog).list():
+        if counts[image.image_id] >= survey.model.confirmations:
+            require_supported(image)
 
 
 def _is_outdated(survey: Survey, image: Path) -> bool:
@@ -125,7 +141,7 @@ def _choose_image(survey: Survey, catalog: Path, server: int, wanted: str) -> st
     try:
         if runs_command(config):
             return resolve_program(catalog, wanted).image_id if wanted else ""
-        return boot_image(config, server, wanted).image_id
+        return supported_image(config, server, wanted).image_id
     except ImageUnknown:
         return ""
     except ImageNotApproved:

@@ -50,6 +50,7 @@ from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.file import set_aside
 from replica_manager.records.processes import ProcessRecords, Reporter
 from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.server.domains.disk_images import require_supported_disks
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.services.description_check import load_description
 from replica_manager.state.presence import record_presence
@@ -141,6 +142,9 @@ def start_locked(
     require_unmoved(config)
     require_none_returning(config)
     require_may_start(config, fresh=fresh or import_file is not None, digest=digest, is_here=True)
+    if not fresh:
+        for server in config.server:
+            require_supported_disks(config, server.id)
     warn_of_lost_records(config, operator.note)
     if not operator.dry_run:
         settle(config, operator.progress())  # first, because the members of a killed restore keep running

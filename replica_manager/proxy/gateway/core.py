@@ -457,8 +457,8 @@ class GatewayCore:
     def _send_leased(self, claim: m.Message, claimed: m.Claimed) -> _Task[m.Answer | Failure]:
         """Send an item, and renew its lease meanwhile.
 
-        An image of release 0.3.0 renews no lease. Two gateways then take a slow mail from each other, so that no
-        report of a failure counts. Without `_lacking`, they would send copies to the good recipients for ever.
+        If the renewals are lost, two gateways take a slow mail from each other, so that no report of a failure
+        counts. Without `_lacking`, they would send copies to the good recipients for as long as that lasts.
         """
         item = claimed.item
         began_ms = self._now_ms

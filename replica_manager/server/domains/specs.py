@@ -5,7 +5,13 @@ from pathlib import Path
 from images.manifest import COMMON_PROCESSOR
 from replica_manager.config.paths import CellPaths, slot_of
 from replica_manager.config.schema import Config, ServerSection
-from replica_manager.hypervisor.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command
+from replica_manager.hypervisor.boot_image import (
+    image_of_disk,
+    open_catalog,
+    program_image,
+    runs_command,
+    supported_image,
+)
 from replica_manager.hypervisor.command import with_program, wrapper_environment
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId, server_of
@@ -72,7 +78,8 @@ class DomainSpecs:
         if reuse_disk:
             image = image_of_disk(self._config, self._server.id, disk)
         else:
-            image = boot_image(self._config, self._server.id, self.image_override or wanted or self._server.image)
+            name = self.image_override or wanted or self._server.image
+            image = supported_image(self._config, self._server.id, name)
         catalog = open_catalog(self._config)
         if self._config.hypervisor.driver == "lxc":
             base: Path = container_root(catalog, image, slot_of(self._config))

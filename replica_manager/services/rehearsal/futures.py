@@ -53,8 +53,6 @@ def look_ahead(replica: Replica, timestamp_us: int, seed: bytes) -> Iterator[Fin
     write_parts(path := replica.scratch_path("present"), wrapper.take_state())
     # Both lists have the result of the leap, and then that of the stop. `names` has those of `used`, then of `fresh`.
     used = [wrapper.execute(job, timestamp_us, seed) for job in (_LEAP, _STOP)]
-    if split_reply(used[0].reply).status == 404:  # The image is from release 0.4.0 or earlier.
-        return
     wrapper.set_state(cursor, read_parts(path))
     fresh = [wrapper.execute(job, timestamp_us, seed) for job in (_LEAP, _STOP)]
     replies = [split_reply(executed.reply) for executed in (*used, *fresh)]

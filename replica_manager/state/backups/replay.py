@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from exec_wrapper.protocol.nfs.payloads import is_refused_change
+from exec_wrapper.protocol.sql.signing import is_refused_write
 from exec_wrapper.protocol.wire import SEED_BYTES
 from replica_manager.config.schema import Config
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record
@@ -112,10 +113,13 @@ def _apply(wrapper: WrapperClient, records: Iterable[Record], accept_loss: Repor
         if kind is Kind.REQUEST:
             request = data[SEED_BYTES:]
             executed = wrapper.execute(request, time_us, data[:SEED_BYTES], sequence)
-            if is_refused_change(request, executed.reply):  # The archive does not say whether the cell refused it too.
-                message = f"this image refuses the archived NFS request {sequence}, so a write may be missing"
+            # The archive does not say whether the cell refused it too.
+            is_sql = is_refused_write(request, executed.reply)
+            if is_sql or is_refused_change(request, executed.reply):
+                name = f"{'SQL' if is_sql else 'NFS'} request {sequence}"
+                message = f"this image refuses the archived {name}, so a write may be missing"
                 if accept_loss is None:
-                    hint = "restore with an image that has the front_key and the NFS revision of that time"
+                    hint = "restore with the image of that time, or one with its front_key and its NFS revision"
                     raise ArchiveError(message, f"{hint}, or add --accept-loss to restore without that request")
                 accept_loss(f"warning: {message}")
         else:

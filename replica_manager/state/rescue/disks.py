@@ -19,6 +19,7 @@ from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.journal import Journal, JournalError
 from exec_wrapper.stores.live_copies import CURSOR_FILE, decode_cursor, kept_directory
 from exec_wrapper.stores.service_state import JOURNAL
+from images.errors import ImageTooOld
 from replica_manager.admin.connections import is_local
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.local_catalog import local_catalog
@@ -117,9 +118,10 @@ class Rescue:
             ServiceError: a disk cannot be examined, or no disk with the latest copy can be dumped.
         """
         require_absent(directory)
-        if not self._mover.can_read_disks:
-            message = f"The image {self._mover.image_id} was built by release 0.2.0, and cannot read a domain's disk."
-            raise ServiceError(message, "Build the image again, and name the new one with --image.")
+        try:
+            self._mover.require_supported()
+        except ImageTooOld as error:
+            raise ServiceError(str(error), "Build the image again, and name the new one with --image.") from error
         with scratch_directory(directory.parent) as scratch:
             copies = sorted(filter(None, (self._examine(disk, scratch) for disk in disks)), reverse=True)
             if not copies:

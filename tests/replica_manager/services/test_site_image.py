@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.protocol.image_interface import MARKS
 from images.catalog import Image
 from images.errors import BuildFailed
 from replica_manager.config.findings import ConfigError
@@ -165,10 +164,6 @@ def test_the_build_stays_inside_the_image_and_leaves_no_compiler(instance: Insta
     assert instance.run(["cat", "/var/lib/dokuwiki/lib/plugins/probe.txt"]).stdout == b"linked"
     assert instance.run(["cut", "-d:", "-f1", "/var/lib/probe/interfaces"]).stdout.split() == [b"lo"]
     assert instance.run(["sh", "-c", "command -v gcc cc"], check=False).stdout == b""
-
-
-def test_the_image_has_the_marks_that_hosts_look_for(instance: Instance) -> None:
-    assert instance.run(["ls", *MARKS]).stdout.decode().split() == sorted(MARKS)
 
 
 def test_other_users_and_logs_never_see_a_secret(site: Site, image: Image, instance: Instance) -> None:
