@@ -24,7 +24,7 @@ def require_supported(image: Image) -> None:
         raise ImageTooOld(
             f"The image {image.image_id} was built by a release before {oldest}, so this release does not boot it.",
             f"Rebuild it and roll it out with release {oldest}, and upgrade afterwards. Or rebuild it now, and restore "
-            "a backup with `spare restore --fresh`; see docs/operate/upgrade.md.",
+            "a backup with `spare restore --fresh`; see docs/reference/images.md.",
         )
 
 

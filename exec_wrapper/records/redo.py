@@ -17,7 +17,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 REDO_SUFFIX = "-redo.db"
-"""A dump by release 0.4.0 takes this file for the newest database, and fails instead of missing its updates."""
 UPDATES_MAX = 256
 BYTES_MAX = 2 << 20
 """A commit is due at either limit. They bound the memory for updates, and the time to apply them again."""

@@ -112,9 +112,6 @@ SCRUBS_SINCE = 5
 DETACHED_READS_SINCE = LONG_READS_SINCE = 5
 """The first protocol version in which ordered requests pass detached reads, and a read may have 64 KiB."""
 
-LISTING_ENDS_SINCE = 6
-"""The first protocol version whose proxies can continue an NFS listing that has an end."""
-
 CHECKED_REQUESTS_SINCE = 6
 """The first protocol version that has checked requests."""
 

@@ -1,7 +1,7 @@
 -- Functions whose input the proxy adds to a step on demand; see docs/internals/rules/postgresql.md, T13.
 
 -- The inputs follow the first line of the context, which lists them, and which alone is open to clients. The result
--- is null for a management command, and for a proxy of release 0.3.0.
+-- is null for a management command.
 CREATE FUNCTION spare_capture.input(kind text) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE context jsonb := spare_context(); line int := 1 + strpos(context ->> 'inputs', kind);
 BEGIN

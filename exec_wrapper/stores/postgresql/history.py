@@ -49,10 +49,7 @@ class History:
         """The number of the latest mark; 0 without one."""
 
     def mark(self, sequences: dict[str, str], fingerprint: str) -> str:
-        """Add a mark. A random token tells it from the marks of other databases.
-
-        Release 0.3.0 rejects a mark with a version, and so rebuilds a database whose objects it could not use.
-        """
+        """Add a mark. A random token tells it from the marks of other databases."""
         token, self.number = os.urandom(16).hex(), self.number + 1
         insert = "INSERT INTO spare_capture.history (mark, image) VALUES (%s, %s)"
         self._session.query(insert, [self.number, json.dumps([token, sequences, fingerprint])])

@@ -1,7 +1,7 @@
 """Keeps a state from being loaded into a database with another locale.
 
 The locale decides the order of text, and so the meaning of constraints, indexes and partition bounds. A state names its
-locale unless that is the default. It does so in a form that the images of release 0.3.0 refuse.
+locale unless that is the default.
 """
 
 import re

@@ -40,7 +40,7 @@ def test_a_planted_fault_is_found(monkeypatch, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [60347, 61341, 61370], ids=["staged LOCK", "old image's payload", "queued reader"])
+@pytest.mark.parametrize("seed", [60347, 61341, 61370], ids=["staged LOCK", "payload", "queued reader"])
 def test_a_seed_with_a_rare_situation_keeps_the_rules(seed):
     run_seed(seed)
 
