@@ -55,7 +55,9 @@ class Tree:
         path = self.root / name
         data = content.encode() if isinstance(content, str) else content
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(gzip.compress(data, mtime=0) if path.suffix == ".gz" and data[:2] != b"\x1f\x8b" else data)
+        if path.suffix == ".gz" and data[:2] != b"\x1f\x8b":
+            data = gzip.compress(data, compresslevel=9, mtime=0)
+        path.write_bytes(data)
         path.chmod(mode)
 
     def link(self, name: str, target: str) -> None:

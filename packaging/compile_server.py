@@ -54,7 +54,7 @@ WORK = Path("var/compile")
 CC = shlex.split(os.environ.get("CC", "cc"))
 CFLAGS = shlex.split(f"-O2 -fno-plt -w -fPIC -fwrapv -fvisibility=hidden -DNDEBUG {os.environ.get('CFLAGS', '')}")
 """NDEBUG concerns only the C runtime. Python's assertions stay."""
-REMEDY = "install gcc, libc6-dev and python3-dev, or set SPARE_PURE_PYTHON=1"
+REMEDY = "install gcc, libc6-dev and the headers of this Python, or set SPARE_PURE_PYTHON=1"
 MYPY_OPTIONS = (
     "--config-file=",
     "--cache-dir=/dev/null",

@@ -17,6 +17,7 @@ _UNUSED = (
     *("site-packages", "sitecustomize.py", "EXTERNALLY-MANAGED", "config-*", "build-details.json", "*.orig"),
     *("test", "idlelib", "tkinter", "turtle*", "curses", "dbm", "ensurepip", "venv", "pydoc_data"),
     *("_test*", "_ctypes_test.*", "xx*", "_xx*", "_tkinter.*", "_curses*", "_dbm.*", "_gdbm.*", "readline.*"),
+    "_statistics.*",  # only an accelerator, and lintian objects that it is not linked with the C library
 )
 """Names in the standard library, and in its directory of extension modules."""
 _OWN_LIBRARIES = ("libpython3*", "libssl.*", "libcrypto.*", "libexpat.*", "libmpdec.*")

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.node_version import NODE_VERSION, has_node
+
 EVERYTHING = "SPARE_TEST_EVERYTHING"
 IMPLIED = {
     "vm": ("mounts", "networks", "module:libvirt", "libvirtd", "qemu-system-x86_64", "mmdebstrap"),
@@ -58,6 +60,8 @@ def lacking(thing: str) -> str | None:
     """Describe `thing` if this machine lacks it."""
     if thing == "root":
         return None if _IS_ROOT else "root"
+    if thing == "node":
+        return None if has_node() else f"Node.js {NODE_VERSION} or later as `node` in PATH"
     if thing in _PRIVILEGES:
         description, command = _PRIVILEGES[thing]
         probe = subprocess.run(command, shell=True, env={"PATH": _PATH}, capture_output=True, check=False)

@@ -2,10 +2,13 @@
 
 import gzip
 import os
+import platform
 import re
 import shlex
+import ssl
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import click
@@ -17,7 +20,8 @@ from tests.hosts.package import BUILD, build_package
 from tests.needs import need
 
 pytestmark = pytest.mark.slow
-BUILD_TOOLS = ("dpkg-deb", "cc", "strip", "/usr/include/python3*/Python.h")
+BUILD_TOOLS = ("dpkg-shlibdeps", "patchelf", "cc", "module:libvirt", f"{sysconfig.get_path('include')}/Python.h")
+PYTHON = "usr/lib/spare/package/bin/python3"
 UNITS = BUILD.parent / "systemd"
 SERVICES = sorted(path.name for path in UNITS.glob("*.service"))
 # These two units start programs of Debian. A drop-in of HAProxy's unit runs a command of SPARE first.
@@ -45,37 +49,48 @@ def root(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 @pytest.mark.needs("lintian")
-def test_lintian_finds_no_error_and_nothing_is_overridden(package: Path) -> None:
-    output("lintian", "--allow-root", "--no-cfg", "--no-override", "--fail-on", "error", package)
+def test_lintian_finds_no_error_but_two_embedded_libraries(package: Path) -> None:
+    found = output("lintian", "--allow-root", "--no-cfg", "--show-overrides", "--fail-on", "error", package)
+    overridden = re.findall(r"(?m)^O: \S+ (\S+ \S+)", found)
+    assert set(overridden) <= {"embedded-library expat", "embedded-library libyaml"}
 
 
-def test_the_code_runs_with_only_its_own_libraries_and_has_the_version_of_the_package(
-    package: Path, root: Path
-) -> None:
-    python = root / "usr/lib/spare/package/bin/python3"
-    assert output(python, "-IB", "-m", "replica_manager", "version") == f"spare {CURRENT}\n"
+def test_the_code_runs_on_its_own_python_and_has_the_version_of_the_package(package: Path, root: Path) -> None:
+    versions = f"spare {CURRENT}\nPython {platform.python_version()}, OpenSSL {ssl.OPENSSL_VERSION.split()[1]}\n"
+    assert output(root / PYTHON, "-IB", "-m", "replica_manager", "version") == versions
     assert output("dpkg-deb", "--field", package, "Version") == f"{CURRENT}\n"
-    program = "import click, cryptography.x509, fastapi, uvicorn, uvloop, sys; print(click.__file__, uvloop.__file__)"
-    assert [path.startswith(str(root)) for path in output(python, "-IBc", program).split()] == [True, True]
+    # libvirt comes first, because it also loads an OpenSSL.
+    modules = "libvirt, ssl, sqlite3, decimal, pyexpat, cryptography.x509, fastapi, uvicorn, uvloop"
+    program = f"import {modules}, site, sys; assert not site.ENABLE_USER_SITE; print(*sys.path)"
+    assert {path.startswith(str(root)) for path in output(root / PYTHON, "-PBc", program, PYTHONPATH="").split()} == {
+        True
+    }
 
 
-@pytest.mark.needs("/usr/lib/python3/dist-packages/yaml/__init__.py")
-def test_compose_files_are_read_with_the_yaml_parser_of_debian_or_it_is_asked_for(root: Path, tmp_path: Path) -> None:
-    python = root / "usr/lib/spare/package/bin/python3"
-    program = "from replica_manager.services.compose.document import *; print(parse_documents('a:\\tb'))"
-    assert output(python, "-IBc", program) == "[{'a': 'b'}]\n"
-    (libraries,) = root.glob("usr/lib/spare/package/lib/*/site-packages")
-    (file := tmp_path / "compose.yaml").touch()
-    command = [python, "-BPS", "-m", "replica_manager", "service", "new", tmp_path / "shop", "--from", file]
-    done = subprocess.run(command, env={"PYTHONPATH": str(libraries)}, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (1, "error: this command needs PyYAML: apt-get install python3-yaml\n")
+def test_no_file_names_a_place_on_the_machine_that_built_it(root: Path) -> None:
+    places = {sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix), str(BUILD.parents[1])}
+    search = ["grep", "-rlF", *(f"--regexp={place}/" for place in places - {"/usr", "/usr/local"}), root]
+    assert subprocess.run(search, capture_output=True, text=True, check=False).stdout == ""
+
+
+def test_the_package_reads_yaml_and_has_pip_for_the_libraries_of_an_image(root: Path) -> None:
+    program = "from replica_manager.services.compose.document import *; print(parse_documents('a:\tb'))"
+    assert output(root / PYTHON, "-IBc", program) == "[{'a': 'b'}]\n"
+    assert str(root) in output(root / PYTHON, "-IBm", "pip", "--version")
+
+
+def test_a_python_with_another_layout_is_refused(tmp_path: Path) -> None:
+    program = f"import runpy, sys; sys.base_prefix = '/other'; runpy.run_path({str(BUILD)!r}, run_name='__main__')"
+    command = [sys.executable, "-c", program, "--output", tmp_path]
+    done = subprocess.run(command, cwd=BUILD.parent, capture_output=True, text=True, check=False)
+    assert (done.returncode, list(tmp_path.iterdir())) == (1, [])
+    assert "the Python in /other cannot be bundled, because its standard library is in " in done.stderr
 
 
 @pytest.mark.long
 def test_the_compiled_modules_are_usable_although_the_version_was_changed(root: Path) -> None:
-    (libraries,) = root.glob("usr/lib/spare/package/lib/*/site-packages")
     code = "from replica_manager.system import compiled; print(compiled.activate()); import agreement.paxos.node"
-    assert subprocess.check_output([sys.executable, "-BPS", "-c", code], env={"PYTHONPATH": str(libraries)}) == b"\n"
+    assert output(root / PYTHON, "-IBc", code) == "\n"
 
 
 @pytest.mark.needs("systemd-analyze", "/usr/sbin/haproxy", "/usr/sbin/keepalived")
@@ -143,6 +158,7 @@ def test_the_package_has_the_role_the_monitoring_files_and_the_licences(root: Pa
     notices = (root / "usr/share/doc/spare-replication/copyright").read_text()
     libraries = [path.stem.split("-") for path in root.rglob("*.dist-info") if "spare" not in path.name]
     assert len(libraries) > 10
+    assert "PYTHON SOFTWARE FOUNDATION LICENSE" in notices
     assert [
         name
         for name, version in libraries
@@ -156,8 +172,7 @@ def test_a_release_candidate_has_a_tilde_only_in_its_debian_version(tmp_path: Pa
     package = build_package(tmp_path, "7.1rc2")
     assert output("dpkg-deb", "--field", package, "Version") == "7.1~rc2\n"
     output("dpkg-deb", "--extract", package, tmp_path / "root")
-    python = tmp_path / "root/usr/lib/spare/package/bin/python3"
-    assert output(python, "-IB", "-m", "replica_manager", "version") == "spare 7.1rc2\n"
+    assert output(tmp_path / "root" / PYTHON, "-IB", "-m", "replica_manager", "--version") == "spare 7.1rc2\n"
 
 
 def test_the_manual_has_the_programs_of_the_tutorial(root: Path) -> None:

@@ -17,9 +17,11 @@ def main() -> NoReturn:
     """Run this process's command line and exit."""
     from replica_manager.cli.root import spare
     from replica_manager.cli.streams import prepare_streams, start_heartbeat
+    from replica_manager.system.host_authorities import trust_host_authorities
     from replica_manager.system.signals import reset_inherited
 
     reset_inherited()
+    trust_host_authorities()
     prepare_streams()
     try:
         start_heartbeat()

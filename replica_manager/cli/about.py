@@ -1,5 +1,8 @@
 """`spare version`, `spare completion` and `spare doctor`: this program and this machine."""
 
+lazy import platform
+lazy import ssl
+
 import click
 lazy from click.shell_completion import get_completion_class
 
@@ -14,11 +17,12 @@ lazy from replica_manager.system.release import release
 @click.command()
 @output_option
 def version(output: str) -> None:
-    """Show the version of this release."""
+    """Show the version of this release, and of the Python and the OpenSSL that it runs on."""
+    python, openssl = platform.python_version(), ssl.OPENSSL_VERSION.split()[1]
     if output == "json":
-        print_json({"version": release()})
+        print_json({"version": release(), "python": python, "openssl": openssl})
     else:
-        click.echo(f"spare {release()}")
+        click.echo(f"spare {release()}\nPython {python}, OpenSSL {openssl}")
 
 
 @click.command()

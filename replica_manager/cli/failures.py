@@ -70,8 +70,6 @@ def failure_of(error: Exception) -> Failure:
         return Failure([f"error: {error.format_message()}"], ExitCode.ERROR)
     if isinstance(error, ModuleNotFoundError) and (extra := _extra_with(error.name or "")):
         return Failure([f"error: this command needs the extra `{extra}`: {install_command(extra)}"], ExitCode.ERROR)
-    if isinstance(error, ModuleNotFoundError) and error.name == "yaml":  # The Debian package only recommends it.
-        return Failure(["error: this command needs PyYAML: apt-get install python3-yaml"], ExitCode.ERROR)
     hint = str(getattr(error, "hint", ""))
     if _is_ours(error):
         return Failure(_with_hint(f"error: {error}", hint), _code_of(error))

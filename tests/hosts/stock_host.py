@@ -19,16 +19,8 @@ from tests.waiting import until
 PATIENCE_S = 1800
 PACKAGES = (
     *INSTALLED,
-    *(
-        "linux-image-cloud-amd64",
-        "udev",
-        "apparmor",
-        "auditd",
-        "systemd-container",
-        "libvirt0",
-        "ca-certificates",
-        "e2fsprogs",
-    ),
+    *("linux-image-cloud-amd64", "udev", "apparmor", "auditd", "systemd-container", "e2fsprogs"),
+    *("libvirt0", "ca-certificates"),
     *dict.fromkeys(name for names in DRIVER_PACKAGES.values() for name in names),
 )
 """`systemd-container` has systemd-machined, which libvirt recommends and uses if it is there."""

@@ -91,8 +91,10 @@ def test_install_upgrade_reboot_and_purge(bed: Bed, package: Path, next_package:
     fingerprint = f"find {old} -type f | sort | xargs cat | sha256sum"
     before = host.run(fingerprint)
     assert host.run(f"find {old} -name 'lifecycle.*.pyc'")
+    assert host.run(f"find {old} -path '*/exec_wrapper/*.cpython-311.pyc'")
     host.install(bed.share(next_package))
-    assert (host.run("spare version"), show(host, "MainPID"), host.run(fingerprint)) == ("spare 1.1", processes, before)
+    assert host.run("spare --version") == "spare 1.1"
+    assert (show(host, "MainPID"), host.run(fingerprint)) == (processes, before)
 
     # At shutdown the witness stops first. After the boot, no process uses the old release, so it can be deleted.
     host.power_off()

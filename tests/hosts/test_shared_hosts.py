@@ -98,7 +98,7 @@ def test_two_cells_share_three_hosts(
         hosts[0].run("test ! -e /var/lib/spare/wiki/keys/authority.key")
         # An older release is put next to the installed one.
         wiki.spare(f"deploy --package {older}")
-        assert (fetch(desk), releases(wiki), hosts[0].run("spare version")) == ("w1", {"1.0"}, "spare 1.1")
+        assert (fetch(desk), releases(wiki), hosts[0].run("spare --version")) == ("w1", {"1.0"}, "spare 1.1")
         wiki.spare("undeploy --purge --yes")
         assert [host.run(f"{FIND}; systemctl list-units --no-legend '*wiki*'") for host in hosts] == [""] * 3
         load.require_progress()
