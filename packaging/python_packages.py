@@ -37,6 +37,14 @@ class Stamp:
         self._file.write_text(self._digest)
 
 
+def remove_other_environment() -> bool:
+    """Delete the environment if it is for another version of Python. Return whether it was."""
+    is_other = any(VENV.glob("lib/python3*")) and not _LIBRARIES.is_dir()
+    if is_other:
+        shutil.rmtree(VENV)
+    return is_other
+
+
 def is_installed(lock: str) -> bool:
     """Return whether `install` has completed for this lock file as it is now."""
     return PYTHON.exists() and _stamp(lock).is_current()
@@ -72,24 +80,6 @@ def refuse_moved_environment() -> None:
         sys.exit(f"error: .venv was moved or copied from {os.fsdecode(former)}; delete .venv and run make again")
 
 
-def link_system_libvirt() -> bool:
-    """Offer the system's libvirt bindings to the environment, if they are for its Python. Return whether they are.
-
-    This saves the demo a compiler and its headers. If pip installs the bindings later, those come first.
-    """
-    module = f"libvirtmod{sysconfig.get_config_var('EXT_SUFFIX')}"
-    found = next(Path("/usr").glob(f"lib*/python3*/*-packages/{module}"), None)
-    if found is None:
-        return False
-    links = _LIBRARIES / "system-libvirt"
-    links.mkdir(exist_ok=True)
-    for file in (found, found.with_name("libvirt.py")):
-        if not (links / file.name).is_symlink():
-            (links / file.name).symlink_to(file)
-    links.with_suffix(".pth").write_text(f"{links.name}\n")
-    return True
-
-
 def _stamp(lock: str) -> Stamp:
     return Stamp(lock, (LOCKS / lock).read_bytes())
 
@@ -109,9 +99,7 @@ def _create() -> None:
     if any(_LIBRARIES.glob("pip-*.dist-info/RECORD")):
         return
     if not importlib.util.find_spec("ensurepip"):
-        sys.exit(
-            "error: this Python cannot install pip into .venv; install the package python3-venv and run make again"
-        )
+        sys.exit("error: this Python lacks ensurepip; install its package for venv, or set PYTHON to another one")
     subprocess.run([PYTHON, "-Im", "ensurepip", "--default-pip"], stdout=subprocess.DEVNULL, check=True)
 
 

@@ -5,7 +5,6 @@ anything is installed, so it uses only the standard library.
 """
 
 import argparse
-import importlib.util
 import os
 import pwd
 import shlex
@@ -25,13 +24,14 @@ import system_packages
 from python_packages import PYTHON, VENV, Stamp
 
 from replica_manager.system.abilities import image_obstacle
+from tests.node_version import NODE_VERSION, has_node
 
 VIRTUAL_MACHINES = (
     *("qemu-system-x86", "qemu-utils", "libvirt-daemon", "libvirt-daemon-driver-qemu", "adduser"),
     *("mmdebstrap", "debian-archive-keyring", "genext2fs", "e2fsprogs", "mount"),  # image builds
     *("iproute2", "nftables"),  # the networks of a cell on one machine
 )
-COMPILER = ("gcc", "libc6-dev", "python3-dev", "libvirt-dev", "pkg-config")
+COMPILER = ("gcc", "libc6-dev", "libvirt-dev", "pkg-config")
 """Builds libvirt-python, the servers' request path and the shim."""
 CONTAINER_IMAGES = ("skopeo", "umoci", "buildah", "runc", "docker-registry")
 PRIVILEGED_TESTS = (*VIRTUAL_MACHINES, "libvirt-daemon-driver-lxc", "systemd-container", *CONTAINER_IMAGES)
@@ -77,20 +77,16 @@ _update_once = cache(system_packages.update)
 
 def set_up_demo() -> None:
     """Install what the best form of the demo needs that this machine can run."""
-    if CAN_INSTALL and not importlib.util.find_spec("ensurepip"):
-        _install_debian("demo", ("python3-venv",))
     has_privileges = image_obstacle() is None
     if has_privileges and CAN_INSTALL:
-        is_system_python = Path(sys.executable).resolve() == Path("/usr/bin/python3").resolve()
-        bindings = ("python3-libvirt",) if is_system_python else COMPILER
-        _install_debian("demo", (*VIRTUAL_MACHINES, *(bindings if _libvirt_obstacle() else ())))
+        _install_debian("demo", (*VIRTUAL_MACHINES, *(COMPILER if _libvirt_obstacle() else ())))
         _add_qemu_user()
     if not (python_packages.is_installed("run.txt") or python_packages.is_installed("dev.txt")):
         _say("installing the demo's Python packages into .venv: about 45 packages, 110 MB")
         # The demo imports a small part of these packages, so Python compiles that part on demand.
         python_packages.install("run.txt", "--no-compile")
     python_packages.install_checkout()
-    if has_privileges and not python_packages.link_system_libvirt():
+    if has_privileges:
         _install_libvirt()
 
 
@@ -111,6 +107,8 @@ def set_up_tests() -> None:
     _install_libvirt()
     _unpack_clients()
     _install_fabric_client()
+    if not has_node():
+        _leave_out("the tests that run Node.js", f"`node` in PATH is not Node.js {NODE_VERSION} or later")
 
 
 def _install_debian(purpose: str, wanted: Sequence[str]) -> None:
@@ -254,6 +252,8 @@ def main() -> None:
     choice.add_argument("--build", nargs="+", metavar="IMAGE", help="also build the server, hosts and these images")
     options = parser.parse_args()
     try:
+        if python_packages.remove_other_environment():
+            _say("replacing .venv, which was made with another version of Python")
         if options.demo:
             set_up_demo()
         elif options.build:

@@ -1,1 +1,1 @@
-"""A new user's first commands, on a Debian that has only git, make and python3-venv."""
+"""A new user's first commands, on a Debian that has only git, make, Python and Node.js."""

@@ -1,4 +1,4 @@
-"""A minimal Debian in a directory, with a clone of this checkout's HEAD.
+"""A minimal Debian in a directory, with a clone of this checkout's HEAD, and this machine's Python and Node.js.
 
 All mounts and processes are in namespaces that end with each command, so the directory is safe to delete. The network
 is this machine's, and so are the settings for apt, pip, proxies and certificates.
@@ -17,8 +17,8 @@ from images.apt_sources import proxy_options, sources_for
 from tests.hosts.guest_root import RELEASE, cached_root
 
 CHECKOUT = Path(__file__).parents[2]
-PACKAGES = ("git", "make", "python3-venv", "mount", "passwd", "tzdata")
-"""Every Debian system has the last three, but mmdebstrap omits them."""
+PACKAGES = ("git", "make", "libsqlite3-0", "libatomic1", "ca-certificates", "mount", "passwd", "tzdata")
+"""Every Debian system has the last three, but mmdebstrap omits them. The libraries are for Python and Node.js."""
 CLONE = "/srv/spare"
 USER_ID = 1000
 _CONTAINER_CAPABILITIES = (
@@ -63,9 +63,9 @@ class Machine:
         variables = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
         variables |= {"LANG": "C.UTF-8", "TERM": os.environ.get("TERM", "dumb"), "SSL_CERT_FILE": _CERTIFICATES}
         if self.way == "user":
-            variables |= {"HOME": "/home/user", "PATH": "/usr/bin:/bin"}
+            variables |= {"HOME": "/home/user", "PATH": "/usr/local/bin:/usr/bin:/bin"}
         else:
-            variables |= {"HOME": "/root", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+            variables |= {"HOME": "/root", "PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
         return [
             *("unshare", "--mount", "--propagation=private", "--ipc", "--pid", "--kill-child"),
             *("bash", "-ec", _ENTER, "enter", str(self.root), *WAYS[self.way]),
@@ -100,6 +100,20 @@ class Machine:
         for name, lines in files.items():
             (self.root / "etc" / name).write_text("".join(f"{line}\n" for line in lines))
         _run("git", "init", "--quiet", "--initial-branch=main", self.clone)
+        self._add_languages()
+
+    def _add_languages(self) -> None:
+        """Python keeps its place, because not every build can be moved. It gets none of this machine's packages."""
+        prefix = Path(sys.base_prefix).resolve()
+        copy = self.root / prefix.relative_to("/")
+        shutil.copytree(prefix, copy, symlinks=True, ignore=shutil.ignore_patterns("site-packages"), dirs_exist_ok=True)
+        for parent in prefix.parents:
+            _run("chmod", "o+x", f"{self.root}{parent}")
+        python = Path(sys.executable).resolve()
+        if not (link := self.root / "usr/local/bin" / python.name).exists():
+            link.symlink_to(python)
+        if node := shutil.which("node"):
+            shutil.copy(node, self.root / "usr/local/bin")
 
 
 def _pip_settings() -> dict[str, str]:

@@ -11,7 +11,7 @@ from tests.first_run.__main__ import check
 from tests.first_run.machine import CHECKOUT, CLONE, WAYS, Machine
 
 pytestmark = [pytest.mark.needs("mounts", "networks", "mmdebstrap", "systemctl"), pytest.mark.timeout(3600)]
-VERSION = f'test "$(cd / && spare version)" = "spare {release()}"'
+VERSION = f'test "$(cd / && spare --version)" = "spare {release()}"'
 
 
 @pytest.fixture
@@ -51,16 +51,16 @@ def test_the_demo_takes_the_best_form_and_installs_only_for_that(new_machine, wa
     driver = "libvirt" if way == "root" else "subprocess"
     assert f'"driver": "{driver}"' in (machine.clone / "var/demo/report.json").read_text()
     assert bool(added) == (way == "root")
-    assert not added & {"gcc", "mariadb-server"}
+    assert "mariadb-server" not in added
 
 
 @pytest.mark.long
-def test_the_demo_runs_with_python_3_13(new_machine):
+def test_the_demo_runs_on_debian_13(new_machine):
     check(new_machine("user", "trixie"), "demo")
 
 
 @pytest.mark.release
-def test_the_quick_tests_pass_with_python_3_13_and_without_root(new_machine):
+def test_the_quick_tests_pass_on_debian_13_without_root(new_machine):
     check(new_machine("user", "trixie"), "fast-tests")
 
 
@@ -94,3 +94,9 @@ def test_pip_adds_virtual_machines_and_installs_a_compiled_server_from_git(new_m
         "python -c 'from replica_manager.system import compiled; assert not compiled.activate()'",
         *(f"spare doctor | grep '^ok *{name}'" for name in ("image builds", "virtual machines", "containers")),
     )
+
+
+@pytest.mark.release
+def test_an_ordinary_user_installs_from_git_and_runs_the_demo(new_machine):
+    environment, url = documented("pip wheel").splitlines()[0], f"cd; URL=file://localhost{CLONE}"
+    type_in(new_machine("user"), environment, url, documented("git+"), VERSION, "spare demo --session-s 10")

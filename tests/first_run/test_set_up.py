@@ -4,6 +4,7 @@ import os
 import runpy
 import signal
 import subprocess
+import sysconfig
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -134,6 +135,16 @@ def test_a_moved_checkout_is_told_to_delete_its_environment(tmp_path, monkeypatc
 
     with pytest.raises(SystemExit, match=r"former/\.venv; delete \.venv"):
         python_packages.install_checkout()
+
+
+@pytest.mark.parametrize("version", ["3.11", sysconfig.get_python_version()])
+def test_only_an_environment_of_another_python_is_removed(tmp_path, monkeypatch, version):
+    monkeypatch.chdir(tmp_path)
+    assert not python_packages.remove_other_environment()
+    library = write(tmp_path / f".venv/lib/python{version}/site-packages/sample.py")
+
+    assert python_packages.remove_other_environment() == (version == "3.11")
+    assert library.exists() == (tmp_path / ".venv").exists() == (version != "3.11")
 
 
 @pytest.mark.needs("dpkg-query")
