@@ -26,6 +26,7 @@ from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.names import RUNTIME_DIRECTORY, HostNames
 from replica_manager.deploy.hosts.settings import is_fencing
 from replica_manager.deploy.hosts.sharing import host_files
+from replica_manager.deploy.hosts.toml_version import require_toml_1_0
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.records import replacement
 from replica_manager.records.standby_pair import role_file
@@ -65,6 +66,7 @@ def require_deployable(config: Config, text: str) -> None:
     """
     if config.cell.kind != "hosts":
         raise DeployError("this is a one-machine cell", "for a cell of hosts, see `spare init --hosts`")
+    require_toml_1_0(text)
     values = parse(text).values
     places = {"state_dir": [values["cell"].get("state_dir", "")]}
     if any(server.image for server in config.server):

@@ -164,6 +164,7 @@ def test_a_move_to_the_address_of_another_member_is_refused() -> None:
         ('image_dir = "/var/lib/spare/images"', "", "image_dir must be an absolute path"),
         ('kind = "hosts"', "", "one-machine cell"),
         ("[cell]", '[cell]\nruntime_dir = "/tmp/x"', "below /run/spare"),
+        ('kind = "hosts"', r'kind = "host\x73"', "needs TOML 1.1"),
     ],
 )
 def test_a_cell_file_that_the_units_cannot_run_is_refused(old: str, new: str, cause: str) -> None:
