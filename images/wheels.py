@@ -13,6 +13,7 @@ from typing import Final
 from images.child_process import run
 from images.errors import BuildFailed
 from images.manifest import file_digest
+from images.markers import for_guest
 from images.overlay import WHEELS_ROOT, OverlayFile
 from images.progress import ProgressLog
 
@@ -53,7 +54,7 @@ def fetch_wheels(requirements: bytes, release: str, directory: Path, log: Path, 
         BuildFailed: a wheel cannot be downloaded, or its hash does not match.
     """
     requirements_file = directory / "requirements.txt"
-    requirements_file.write_bytes(requirements)
+    requirements_file.write_bytes(for_guest(requirements, release))
     others = (f"manylinux_2_{minor}_x86_64" for minor in range(_GLIBC_MINOR[release], 17, -1))
     platforms = [option for platform in dict.fromkeys((*_PLATFORMS, *others)) for option in ("--platform", platform)]
     command = [
