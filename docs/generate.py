@@ -19,7 +19,7 @@ from replica_manager.config.changes import MEMBERSHIP_KEYS, RELOADED, WHOLE_CELL
 from replica_manager.config.decode import describe_type, section_fields, section_type
 from replica_manager.deploy.hosts.settings import ALL_AT_ONCE, FIXED
 from replica_manager.protocol.status import Disk, Domain, Link, Status
-from replica_manager.records.events.catalog import CATALOG
+from replica_manager.records.events.catalog import CATALOG, DITTO
 from replica_manager.server.control.metrics import new_registry
 from replica_manager.server.tally import Tally
 
@@ -244,9 +244,17 @@ def _first_sentence(text: str | None) -> str:
 def events() -> Iterator[str]:
     """Yield the blocks of the event reference."""
     yield EVENTS
-    for topic, entries in CATALOG.items():
+    for topic, kinds in CATALOG.items():
         yield f"## {topic}"
-        yield "\n".join(f"- {', '.join(_code(one.kinds))}: {one.meaning}{_fields(one.fields)}" for one in entries)
+        names_by_first: dict[str, list[str]] = {}
+        for name, kind in kinds.items():
+            if kind.meaning != DITTO:
+                names = names_by_first[name] = []
+            names.append(f"`{name}`")
+        yield "\n".join(
+            f"- {', '.join(names)}: {kinds[first].meaning}{_fields(kinds[first].fields)}"
+            for first, names in names_by_first.items()
+        )
 
 
 def metrics() -> Iterator[str]:

@@ -11,7 +11,6 @@ import pytest
 from docs.generate import REFERENCE, pages
 from replica_manager.cli.root import spare
 from replica_manager.protocol.status import Status
-from replica_manager.records.events.alarms import RULES
 from replica_manager.records.events.catalog import EVENT_KINDS
 from replica_manager.server.control.metrics import new_registry, render
 from tests.docs.pages import TOP, sections
@@ -92,6 +91,6 @@ def test_every_kind_of_event_is_documented() -> None:
         for kind in kinds_in(call.args[0])
     }
     documented = set(re.findall(r"\w+", " ".join(re.findall(r"(?m)^- (.*?): ", page("events")))))
-    assert documented == EVENT_KINDS >= {rule.event for rule in RULES}
+    assert documented == EVENT_KINDS
     assert len(recorded) > 50
     assert recorded - documented == set()

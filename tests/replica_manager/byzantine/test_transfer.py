@@ -11,7 +11,7 @@ from exec_wrapper.protocol.wire import Execute, Synced, TakeState
 from replica_manager.byzantine import donor
 from replica_manager.byzantine.messages import FetchState, StateFetched, StateOffer, StateWanted
 from replica_manager.protocol.state_digest import part_digest
-from replica_manager.records.events.alarms import RULES
+from replica_manager.records.events.alarms import alarm_of
 from tests.agreement.pbft.fake_signer import key_of
 from tests.replica_manager.byzantine.lockstep import SETTINGS, Cell, Domain
 from tests.replica_manager.byzantine.transfers import hold_back, lose_disk, replaced, write_steadily
@@ -58,7 +58,7 @@ FEW_BYTES = changed(SETTINGS.agreement, history_bytes=2000)
 
 def alarms_about_the_log(server):
     named = [event for event in server.events if "log_bytes_max and log_entries_max" in event.data.get("reason", "")]
-    return {rule.kind for kind, data in named for rule in RULES if rule.event == kind and rule.applies(data)}
+    return {alarm for kind, data in named if (alarm := alarm_of(kind, data))}
 
 
 @pytest.mark.parametrize("slow", [StateOffer, StateFetched])

@@ -11,7 +11,7 @@ from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.maintenance import Maintenance
-from replica_manager.records.events.alarms import RULES
+from replica_manager.records.events.catalog import KINDS
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.events.severity import severity_of
 from replica_manager.server.maintenance import REPLACEMENT_VARIABLE, MaintenanceState
@@ -66,7 +66,7 @@ def test_only_the_absence_of_the_announced_member_is_planned(config: Config) -> 
     assert member.severity("peer_down", member="w0") == "warning"
     assert member.severity("membership_changed", left_server=2) == "warning"
     assert member.severity("peer_refused", member="s1") == "warning"
-    assert [rule for rule in RULES if member.state.explains(rule.event, {"member": "s1"})] == []
+    assert [name for name, kind in KINDS.items() if kind.alarms and member.state.explains(name, {"member": "s1"})] == []
     member.state.on_message(S1, Maintenance(is_on=False))
     assert member.severity("peer_down", member="s1") == "warning"
 

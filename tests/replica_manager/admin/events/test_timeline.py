@@ -10,8 +10,6 @@ import pytest
 from replica_manager.admin.events import timeline
 from replica_manager.admin.events.timeline import condense
 from replica_manager.cli.event_view import parse_since
-from replica_manager.records.events import severity
-from replica_manager.records.events.alarms import ALARM_KINDS
 from replica_manager.records.events.catalog import EVENT_KINDS
 from replica_manager.server.control.state_watch import StateWatch
 
@@ -82,9 +80,8 @@ def test_an_event_without_the_expected_fields_keeps_its_text() -> None:
 
 
 def test_the_tables_name_only_existing_kinds() -> None:
-    named = {*severity.STEP_KINDS, *severity._WARNINGS, *timeline._AGREED, *timeline._CONDITIONS}
+    named = {*timeline._AGREED, *timeline._CONDITIONS}
     assert named - EVENT_KINDS == set()
-    assert set() == severity._ERROR_ALARMS - ALARM_KINDS
 
 
 @pytest.mark.parametrize(

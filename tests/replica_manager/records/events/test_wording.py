@@ -13,10 +13,11 @@ from replica_manager.admin.trusted import recovery_text
 from replica_manager.core.voting.disputes import CASES
 from replica_manager.protocol.reasons import OFFERED, display_reason
 from replica_manager.protocol.status import Recovery, Renewal
-from replica_manager.records.events.catalog import EVENT_KINDS
-from replica_manager.records.events.wording import SENTENCES, counted, event_text, without_error_codes
+from replica_manager.records.events.catalog import CATALOG, EVENT_KINDS, KINDS
+from replica_manager.records.events.wording import counted, event_text, without_error_codes
 
 RAW = re.compile(r"[][{}]|\b(None|True|False|Errno)\b|(?<!\w)'|[a-z]_[a-z]|\b1 \w+s\b|  |[:;,] ?$")
+SENTENCES = {name: kind.sentence for name, kind in KINDS.items()}
 RECORDED = "the recorded text"
 SAMPLES: dict[str, Any] = {
     **dict.fromkeys(("silent", "domains"), ["s0", "s1"]),  # noqa: RUF024
@@ -38,8 +39,10 @@ def _required_fields(template: str) -> set[str]:
     return _fields(re.sub(r"\[.*?\]", "", template))
 
 
-def test_every_kind_in_the_catalog_has_a_sentence() -> None:
-    assert set(SENTENCES) == EVENT_KINDS
+def test_a_kind_has_one_topic_and_an_alarm_one_severity() -> None:
+    assert sum(map(len, CATALOG.values())) == len(KINDS)
+    alarms = {(alarm.name or name, alarm.severity) for name, kind in KINDS.items() for alarm in kind.alarms}
+    assert len(alarms) == len(dict(alarms))
 
 
 @pytest.mark.parametrize("absent", [None, "None", "", []])
