@@ -3,7 +3,6 @@
 All containers of an image share it read-only; each writes to its own overlay.
 """
 
-import fcntl
 import hashlib
 import os
 import shutil
@@ -17,6 +16,7 @@ from typing import Final
 from images.catalog import CONTAINERS_DIRECTORY, SANDBOXES_DIRECTORY, Catalog, Image
 from images.errors import BuildFailed, ImageCorrupt
 from images.manifest import file_digest
+from replica_manager.system.locks import locked
 
 FIRST_USER: Final = 0x7000_0000
 """The host uid and gid that map to root in a container. The next 65535 ids map to its other users.
@@ -60,8 +60,7 @@ def sandbox_root(catalog: Catalog, image: Image) -> Path:
 def _root(catalog: Catalog, image: Image, place: Path, first_user: int) -> Path:
     root = place / _ROOT
     place.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    with (place.parent / f"{image.image_id}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with locked(place.parent / f"{image.image_id}.lock"):
         if not place.exists():
             catalog.verify_archive(image)
             _unpack(image, place, first_user)

@@ -9,7 +9,6 @@ that a new site does not start with packages that lack security updates.
 A layer in which a package has generated a key belongs to one site, or to one recipe in one catalog. It is never shared.
 """
 
-import fcntl
 import hashlib
 import os
 import shlex
@@ -32,6 +31,7 @@ from images.manifest import file_digest
 from images.progress import ProgressLog
 from images.recipe import ImageDefinition, Recipe
 from images.services.secrets import SALT
+from replica_manager.system.locks import locked
 
 CACHE_VARIABLE: Final = "SPARE_CACHE_DIR"
 SHARED_AGE_S_MAX: Final = 7 * 86400
@@ -236,8 +236,6 @@ def _is_intact(layer: Path) -> bool:
 # -- locks ---------------------------------------------------------------------------------------------------
 # File locks that serialize builds. The kernel releases them when the process exits, even after a crash.
 
-RETRY_S: Final = 0.5
-
 
 @contextmanager
 def exclusive(path: Path, progress: ProgressLog, what: str) -> Iterator[None]:
@@ -252,14 +250,7 @@ def exclusive(path: Path, progress: ProgressLog, what: str) -> Iterator[None]:
         OSError: the lock file cannot be created.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("w") as file:
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                progress.tick(f"waiting for another build of {what}")
-                time.sleep(RETRY_S)
+    with locked(path, on_wait=lambda: progress.tick(f"waiting for another build of {what}")):
         yield
 
 

@@ -11,7 +11,6 @@ No acknowledged write is lost, because no client is answered from before the exp
 6. The pause is ended, and the record is deleted.
 """
 
-import fcntl
 import os
 import secrets
 import shlex
@@ -48,6 +47,7 @@ from replica_manager.state.moving import Commands, Mover
 from replica_manager.state.nfs.moving import NfsMover
 from replica_manager.state.standby.roles import require_no_role, require_unpaired
 from replica_manager.system.durable_files import remove_mark, replace_file
+from replica_manager.system.locks import locked
 
 CALL_S: Final = 150.0
 """Longer than a server waits for its open requests."""
@@ -77,13 +77,10 @@ def only_upgrade(deployment: Deployment) -> Iterator[None]:
     if config.cell.kind == "one-machine" and not is_marked(Path(config.cell.state_dir)):
         yield  # The cell has never run, so the command will be refused. It must leave no file there.
         return
-    lock = upgrade_record(config).with_suffix(".lock")
-    with os.fdopen(os.open(lock, os.O_RDONLY | os.O_CREAT, 0o644)) as file:  # Another user may have created it.
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            message = f"another `spare service upgrade` is at work on cell {config.cell.name}"
-            raise DeployError(message, "wait for it, or interrupt it") from None
+    message = f"another `spare service upgrade` is at work on cell {config.cell.name}"
+    busy = DeployError(message, "wait for it, or interrupt it")
+    flags = os.O_RDONLY | os.O_CREAT  # Another user may have created it.
+    with locked(upgrade_record(config).with_suffix(".lock"), flags, 0o644, refusal=busy):
         yield
 
 

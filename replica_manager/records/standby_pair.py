@@ -10,7 +10,6 @@ Every creation of a standby begins a *history*, whose name sorts after those of 
 """
 
 import contextlib
-import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
@@ -24,6 +23,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Digest, Position
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.chain import Link
+from replica_manager.system import locks
 from replica_manager.system.directories import user_record
 from replica_manager.system.durable_files import replace_file
 lazy from agreement.pbft.membership import Pairing
@@ -134,12 +134,9 @@ def _newer(one: Pair | None, other: Pair | None) -> Pair | None:
 @contextlib.contextmanager
 def locked(primary: Config) -> Iterator[None]:
     """Keep other commands from changing the record. Raises `StandbyError` if one is at work, and `OSError`."""
-    with primary.path.with_name(f".{primary.path.stem}.standby.lock").open("a") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            message = f"another `spare standby` command is at work on cell {primary.cell.name}"
-            raise StandbyError(message, "wait for it, or interrupt it") from None
+    message = f"another `spare standby` command is at work on cell {primary.cell.name}"
+    busy = StandbyError(message, "wait for it, or interrupt it")
+    with locks.locked(primary.path.with_name(f".{primary.path.stem}.standby.lock"), refusal=busy):
         yield
 
 

@@ -5,7 +5,6 @@ once it has the lock. A directory that has the mark and can be locked therefore 
 """
 
 import contextlib
-import fcntl
 import os
 import shutil
 import tempfile
@@ -13,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from replica_manager.system.durable_files import make_mark
+from replica_manager.system.locks import lock, locked
 
 PARENT = Path("/var/tmp")  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 _MARK = "locked-while-in-use"
@@ -23,13 +23,11 @@ _locks: dict[Path, int] = {}
 @contextlib.contextmanager
 def owned_directory(prefix: str) -> Iterator[Path]:
     """Give a new directory, and delete it afterwards."""
-    with contextlib.ExitStack() as lock:
+    with contextlib.ExitStack() as stack:
         path = Path(tempfile.mkdtemp(prefix=prefix, dir=PARENT))
         try:
-            lock.callback(os.close, descriptor := os.open(path, _FLAGS))
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            _locks[path] = descriptor
-            lock.callback(_locks.pop, path)
+            _locks[path] = stack.enter_context(locked(path, _FLAGS))
+            stack.callback(_locks.pop, path)
             make_mark(path / _MARK)
             yield path
         finally:
@@ -51,16 +49,17 @@ def disposable_directory(prefix: str) -> contextlib.AbstractContextManager[Path]
 def abandoned_directories(prefix: str) -> Iterator[Path]:
     """Yield this user's directories whose owner has ended. Each stays locked until the next one is asked for."""
     for path in sorted(PARENT.glob(f"{prefix}*")):
-        with contextlib.ExitStack() as lock:
+        with contextlib.ExitStack() as stack:
             try:
-                lock.callback(os.close, descriptor := os.open(path, _FLAGS))
+                stack.callback(os.close, descriptor := os.open(path, _FLAGS))
                 if os.fstat(descriptor).st_uid != os.geteuid():
                     continue
                 os.stat(_MARK, dir_fd=descriptor)
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                is_abandoned = lock(descriptor, wait=False)
             except OSError:
                 continue
-            yield path
+            if is_abandoned:
+                yield path
 
 
 def remove_directory(path: Path) -> None:

@@ -6,7 +6,6 @@ without being read, and the newest lines are kept, because they explain why a do
 """
 
 import contextlib
-import fcntl
 import os
 import re
 import time
@@ -25,6 +24,7 @@ from replica_manager.records.events import file as event_file
 from replica_manager.records.events.log import Event
 from replica_manager.records.events.severity import severity_of
 from replica_manager.records.events.wording import event_text
+from replica_manager.system.locks import locked
 
 POLL_S: Final = 0.25
 BURST_BYTES: Final = 1024 * 1024
@@ -80,7 +80,7 @@ class Collector:
         now_us = time.time_ns() // 1000 if now_us is None else now_us
         if not (changed := self._changed_files()):
             return
-        with _locked(self._positions_file.parent):
+        with locked(self._positions_file.parent, os.O_DIRECTORY):
             known = self._load()
             progress, entries = {name: known.get(name, _Progress()) for name in self._files}, list[LogEntry]()
             try:
@@ -146,16 +146,6 @@ class Collector:
             self._unsaved = None
         except OSError:
             self._unsaved = progress
-
-
-@contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def _template_of(name: str) -> LogEntry | None:

@@ -8,7 +8,6 @@ as a new authority, and access ends by revocation.
 """
 
 import datetime
-import fcntl
 import os
 import re
 from pathlib import Path
@@ -21,6 +20,7 @@ from replica_manager.admin.pki import keys, made, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, is_due, key_id_of, leaf_certificate
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.config.key_files import PROXIES, proxy_uri, revoked_keys
+from replica_manager.system.locks import locked
 
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
@@ -39,15 +39,11 @@ def ensure_proxy_key(directory: Path, cell: str, name: str, now: datetime.dateti
         KeysError: the name is invalid, the authority or a valid key is missing, or a file cannot be read or written.
     """
     file, authority = _file(directory, name), keys.load_authority(directory, cell)
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        # Of two proxies that start at once, one would otherwise keep a key that no file lists, and none can revoke.
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    # Of two proxies that start at once, one would otherwise keep a key that no file lists, and none can revoke.
+    with locked(directory, os.O_DIRECTORY):
         made.require_unless_revoked(file, "proxy")
         _issue_if_due(file, cell, *authority, now or keys.utc_now())
         made.mark_key(file)
-    finally:
-        os.close(descriptor)
     return file
 
 

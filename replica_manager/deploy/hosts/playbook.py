@@ -1,7 +1,5 @@
 """Runs `ansible-playbook` with the role, and turns its output into progress lines and errors."""
 
-import contextlib
-import fcntl
 import json
 import os
 import shlex
@@ -11,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO, Any
 
@@ -25,6 +23,7 @@ from replica_manager.deploy.hosts.controller import PREPARED, PROGRESS_VARIABLE
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.host_lock import lock_descriptors
 from replica_manager.deploy.interface import Options as Options
+from replica_manager.system.locks import locked
 
 ANSIBLE = Path(__file__).parent / "ansible"
 LOG_FILE = "deploy.log"
@@ -132,7 +131,11 @@ def _play(
     if program is None:
         raise DeployError("ansible-playbook is not installed", "run `apt-get install ansible-core openssh-client`")
     directory = Path(request.cell_file).parent
-    with _locked(directory) as lock, tempfile.TemporaryDirectory(prefix="spare-") as temporary:
+    busy = DeployError(f"another deployment from {directory} is running", "wait until it ends")
+    with (
+        locked(directory, os.O_DIRECTORY, refusal=busy) as lock,
+        tempfile.TemporaryDirectory(prefix="spare-") as temporary,
+    ):
         scratch = Path(temporary)
         command = [program, "-v", *_arguments(hosts, values, request, options, scratch), str(ANSIBLE / playbook)]
         log = scratch / LOG_FILE if request.dry_run else _log_in(directory, is_new=playbook == "site.yml")
@@ -147,19 +150,6 @@ def _play(
         if process.returncode:
             raise progress.error(log)
     return progress
-
-
-@contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[int]:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise DeployError(f"another deployment from {directory} is running", "wait until it ends") from None
-        yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def _log_in(directory: Path, *, is_new: bool) -> Path:

@@ -7,7 +7,6 @@ The supervisor does not take the lock. Commands either stop it before they stop 
 it starts.
 """
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +16,7 @@ from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.fence import lock_holders
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
+from replica_manager.system.locks import lock
 
 
 @contextmanager
@@ -60,12 +60,10 @@ def _lock(directory: Path, report: Reporter) -> int:
 
 
 def _wait_for(descriptor: int, directory: Path, report: Reporter) -> None:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not lock(descriptor, wait=False):
         holders = ", ".join(f"process {pid}" for pid in lock_holders(directory)) or "another command"
         report(f"{holders} is starting or stopping members of this cell; waiting until it has finished")
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        lock(descriptor, wait=True)
 
 
 def _is_still(directory: Path, descriptor: int) -> bool:

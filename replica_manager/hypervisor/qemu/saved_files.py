@@ -7,12 +7,10 @@ therefore be deleted at any time.
 Source: libvirt, src/qemu/qemu_saveimage.h (the header of a save file).
 """
 
-import fcntl
 import hashlib
 import os
 import shutil
 import struct
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -23,6 +21,7 @@ from typing import IO, Final
 from images.manifest import file_digest
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.system.durable_files import PRIVATE, replace_file
+from replica_manager.system.locks import locked
 
 KEPT_MAX: Final = 8
 """Saved machines per catalog: the old and the new image of a roll-out, for each of four servers."""
@@ -30,7 +29,6 @@ _HEADER: Final = struct.Struct("=16s5I56x")
 """Magic, version, length of the XML with its cookie, whether the machine ran, compression, and the cookie's offset."""
 _FORMAT: Final = (b"LibvirtQemudSave", 2)
 _BLOCK_BYTES: Final = 1 << 20
-_LOCK_POLL_S: Final = 0.05
 
 
 class SavedMachineDamaged(HypervisorError):
@@ -65,13 +63,7 @@ class SavedFiles:
         for directory in (self.directory.parent.parent, self.directory, self.digests.parent):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.utime(self.directory)  # for `prune`
-        with (self.directory / "lock").open("w") as lock:
-            while True:
-                with suppress(BlockingIOError):
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                on_wait()
-                time.sleep(_LOCK_POLL_S)
+        with locked(self.directory / "lock", on_wait=on_wait):
             yield
 
     def seal(self, disk: Path) -> None:

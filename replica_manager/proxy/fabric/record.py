@@ -1,6 +1,6 @@
 """What a proxy has signed and accepted in a channel, on its own disk."""
 
-import fcntl
+import contextlib
 import os
 import re
 from hashlib import sha256
@@ -13,6 +13,7 @@ from images.fabric_orderer.requests import Anchor
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.proxy.fabric.files import Genesis, read_file
 from replica_manager.system.durable_files import replace_file, sync_directory
+from replica_manager.system.locks import locked
 
 _BATCH = rb"([0-9]{1,19}) ([0-9]{1,19}) ((?:[0-9a-f]{16})+)\n"
 _HEAD = rb"([0-9]{1,19}) ([0-9a-f]{64}) ([0-9a-f]{64})(?: ([0-9a-f]{64}))?\n"
@@ -49,11 +50,11 @@ class LastBlock:
         self.batches: list[Batch] = []
         self._ids_path = self.path.with_name(f"{self.path.name}.proxy")
         """It stays if the operator deletes the record to accept a loss."""
+        self._lock = contextlib.ExitStack()
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_directory(directory)
-            self._lock = os.open(f"{self.path}.lock", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock.enter_context(locked(Path(f"{self.path}.lock"), mode=0o600, refusal=BlockingIOError))
         except OSError as error:
             reason = "another proxy uses it" if isinstance(error, BlockingIOError) else error.strerror
             raise ProcessError(
@@ -121,7 +122,7 @@ class LastBlock:
 
     def close(self) -> None:
         """Release the lock."""
-        os.close(self._lock)
+        self._lock.close()
 
 
 def _unhex(text: bytes) -> bytes:

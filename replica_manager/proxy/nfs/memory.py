@@ -1,7 +1,6 @@
 """What a proxy knows about its NFS clients after a restart. The file is in its state directory."""
 
 import contextlib
-import fcntl
 import hashlib
 import os
 from collections.abc import Callable
@@ -12,6 +11,7 @@ import msgspec
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.proxy.nfs.clients import Memory
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.locks import locked
 
 _MACHINE_ID = Path("/etc/machine-id")
 _AFTER_RESTART = "if the proxy restarts before that works again, NFS clients should mount again"
@@ -31,7 +31,7 @@ class MemoryFile:
             stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             if not self._path.exists():
                 with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(self._lock.enter_context(Path(f"{stem}.lock").open("a")), fcntl.LOCK_EX | fcntl.LOCK_NB)  # noqa: SIM115
+                    self._lock.enter_context(locked(Path(f"{stem}.lock"), refusal=BlockingIOError))
                     self._path = Path(f"{stem}.json")
             if not self._path.exists():
                 replace_file(self._path, msgspec.json.encode(Memory(os.urandom(16))))

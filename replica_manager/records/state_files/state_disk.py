@@ -1,7 +1,6 @@
 """Disk I/O for state files. A file is written under a temporary name and renamed when it is complete."""
 
 import contextlib
-import fcntl
 import glob
 import os
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from replica_manager.records.state_files.state_file import (
     read_state_file,
 )
 from replica_manager.system.durable_files import sync_directory
+from replica_manager.system.locks import lock, locked
 
 SUFFIX = ".partial"
 """The suffix of a file that is still being written."""
@@ -43,7 +43,7 @@ class StateFileWriter:
         self._partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}{SUFFIX}")
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
         self._descriptor = os.open(self._partial, flags, 0o600)
-        fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+        lock(self._descriptor, wait=True)
         self._reader = StateReader(IMPORT_POINT)
         self.byte_count = 0
         """The total size of the parts written so far."""
@@ -137,8 +137,7 @@ def _remove_abandoned(path: Path) -> None:
     """Delete the temporary files that killed writers left for `path`, because they contain the service's data."""
     for partial in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}{SUFFIX}"):
         # Skip a file that a running writer has locked, or that belongs to another user.
-        with contextlib.suppress(OSError), open(os.open(partial, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with contextlib.suppress(OSError), locked(partial, os.O_WRONLY | os.O_NOFOLLOW, refusal=BlockingIOError):
             partial.unlink()
 
 

@@ -7,11 +7,10 @@ can share a directory.
 The file `.CELL.loads` records which backups a fresh instance has loaded, and which it could not.
 """
 
-import fcntl
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from itertools import pairwise
@@ -24,6 +23,7 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import read_summary
+from replica_manager.system import locks
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.required_mounts import NotMounted, remember_mount, require_mounted
 
@@ -215,19 +215,15 @@ def locked(directory: Path, cell: str) -> Iterator[None]:
         BackupError: the directory cannot be created or written, or its file system is not mounted.
     """
     require_place(directory)
-    try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # NFS grants an exclusive lock only on a file that is open for writing.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
-        descriptor = os.open(directory / f".{cell}.lock", flags, 0o600)
-    except OSError as error:
-        message = f"backups cannot be written to {directory}: {error.strerror}"
-        raise BackupError(message, "name a directory that this user can write") from error
-    with open(descriptor, "wb"):
+    busy = BackupRunning(f"another backup to {directory} is running", "wait until it has finished")
+    with ExitStack() as stack:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise BackupRunning(f"another backup to {directory} is running", "wait until it has finished") from None
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            flags = locks.LOCK_FILE | os.O_NOFOLLOW
+            stack.enter_context(locks.locked(directory / f".{cell}.lock", flags, 0o600, refusal=busy))
+        except OSError as error:
+            message = f"backups cannot be written to {directory}: {error.strerror}"
+            raise BackupError(message, "name a directory that this user can write") from error
         remember_mount(directory)
         yield
 

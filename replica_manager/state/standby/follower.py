@@ -9,7 +9,6 @@ primary's servers. The follower that works has the *turn*.
 """
 
 import contextlib
-import fcntl
 import os
 import socket
 import threading
@@ -32,6 +31,7 @@ from replica_manager.state.standby.images import Running, running_on
 from replica_manager.state.standby.judgement import Judgement, assurance_for, judge, rival_of
 from replica_manager.state.standby.primary import Connections, Updates, Voters
 from replica_manager.state.standby.target import Promoted, Refused, Target
+from replica_manager.system.locks import lock
 
 ROUND_S = 1.0
 MEMBERSHIP_S = 10.0
@@ -165,7 +165,7 @@ class Follower:
             name = follower_name(self._standby.path)
             while not self.stop.wait(self._round_s if self._said else self._round_s / 10):
                 self._require_unpromoted()
-                self._round(name, has_lock=_try_lock(file.fileno()))
+                self._round(name, has_lock=lock(file.fileno(), wait=False))
             if self._has_turn.is_set() and not self.obstacle.problem:
                 self._round("", has_lock=True)  # This gives up the lease.
 
@@ -262,7 +262,7 @@ def retire(
 def is_followed_here(standby: Config) -> bool:
     """Return whether a follower of this standby runs on this machine."""
     with standby.path.open() as file:
-        return not _try_lock(file.fileno())
+        return not lock(file.fileno(), wait=False)
 
 
 def follower_name(cell_file: Path) -> str:
@@ -279,11 +279,3 @@ def _state_text(pair: Pair, obstacle: Judgement) -> str:
     if obstacle.refusal:
         return f"refused: {obstacle.problem}; run `spare standby detach`, and create the standby again"
     return f"waiting: {obstacle.problem}" if obstacle.problem else f"cell {pair.standby} follows {pair.primary}"
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

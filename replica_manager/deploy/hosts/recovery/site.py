@@ -1,7 +1,6 @@
 """The `Site` of a real cell: carries out the steps of a turn on the servers, the hosts and the key directory."""
 
 import contextlib
-import fcntl
 import os
 import shutil
 import time
@@ -47,6 +46,7 @@ from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.control_results import TpmProof
 from replica_manager.protocol.health import SERVES
+from replica_manager.system.locks import locked, unlock
 lazy from replica_manager.admin.pki.enrolments import NONCE_BYTES, known_enrolment
 
 LOCK_FILE = "host-recovery.lock"
@@ -78,16 +78,13 @@ def renew_host(
 
 @contextlib.contextmanager
 def _locked(config: Config) -> Iterator[int]:
-    with (key_directory(config) / LOCK_FILE).open("a") as file:
+    message = "another turn is in progress, or the `host_command` of an interrupted one still runs"
+    busy = DeployError(message, "wait until it ends; the command is killed after host_limit_s")
+    with locked(key_directory(config) / LOCK_FILE, refusal=busy) as descriptor:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            message = "another turn is in progress, or the `host_command` of an interrupted one still runs"
-            raise DeployError(message, "wait until it ends; the command is killed after host_limit_s") from None
-        try:
-            yield file.fileno()
+            yield descriptor
         finally:
-            fcntl.flock(file, fcntl.LOCK_UN)  # A daemon that `host_command` has started shares the lock.
+            unlock(descriptor)  # A daemon that `host_command` has started shares the lock.
 
 
 class HostSite:

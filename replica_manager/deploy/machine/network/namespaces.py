@@ -9,7 +9,6 @@ add` did that instead, its mount would cover the existing names, and they could 
 
 import ctypes
 import errno
-import fcntl
 import os
 import threading
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from replica_manager.deploy.machine.network.errors import NetworkError
 from replica_manager.system.abilities import how_to_get
+from replica_manager.system.locks import locked
 
 DIRECTORY = Path("/run/netns")
 PROCESSES = Path("/proc")
@@ -139,9 +139,7 @@ def _make_mount_point() -> None:
     Source: ip-netns(8) does the same, under the same lock.
     """
     directory = os.fsencode(DIRECTORY)
-    descriptor = os.open(DIRECTORY, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with locked(DIRECTORY, os.O_DIRECTORY):
         is_mount = _LIBC.mount(b"", directory, b"none", _MS_SHARED | _MS_REC, None) == 0
         if is_mount or names():
             return
@@ -150,8 +148,6 @@ def _make_mount_point() -> None:
         # Make it private first. As a peer of the underlying mount, it would bind every namespace twice.
         for propagation in (_MS_PRIVATE, _MS_SHARED):
             _check(_LIBC.mount(b"", directory, b"none", propagation | _MS_REC, None), what)
-    finally:
-        os.close(descriptor)
 
 
 def _unshare_and_bind(name: str) -> None:
