@@ -95,7 +95,8 @@ def _create() -> None:
     if not PYTHON.exists():
         for dangling in VENV.glob("bin/python*"):
             dangling.unlink()
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", VENV], check=True)
+        # A link to the interpreter, such as pyenv's, may lie in a directory that other users cannot enter.
+        subprocess.run([Path(sys.executable).resolve(), "-m", "venv", "--without-pip", VENV], check=True)
     if any(_LIBRARIES.glob("pip-*.dist-info/RECORD")):
         return
     if not importlib.util.find_spec("ensurepip"):
