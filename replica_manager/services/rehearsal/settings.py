@@ -1,7 +1,6 @@
 """Settings of a service description, and how they are written into its text."""
 
 import os
-import re
 import tempfile
 import tomllib
 from collections.abc import Iterable, MutableMapping
@@ -40,27 +39,18 @@ class Setting(NamedTuple):
 
 
 def with_settings(text: str, settings: Iterable[Setting]) -> str:
-    """Return a description with these settings. Its comments and layout are kept.
+    """Return a description with these settings. Its comments and its other lines are kept.
 
     Raises:
         ServiceError: the edit would change the meaning of other lines.
     """
     for setting in settings:
-        if isinstance(setting.value, Table):
-            lines = "".join(f"{Setting((key,), value)}\n" for key, value in setting.value.items)
-            text = f"{text.rstrip()}\n\n[[{setting.key[0]}]]\n{lines}"
-            if _values(text) is None:
-                raise ServiceError("The description has a layout that cannot be edited.", f"Write {setting} yourself.")
-            continue
-        wanted, document = tomllib.loads(text), tomlkit.parse(text)
-        is_new_at_top = len(setting.key) == 1 and setting.key[0] not in wanted
+        wanted = tomllib.loads(text)
         _assign(wanted, setting)
+        document = tomlkit.parse(text)
         _assign(document, setting)
-        # Make several edits, the best layout first, and take the first that has the wanted values.
-        edits = [_add_before_next_table(text, 0, setting)] if is_new_at_top else []
-        edits += [*_add_below_header(text, setting), tomlkit.dumps(document)]
-        text = next((edit for edit in edits if _values(edit) == wanted), "")
-        if not text:
+        text = tomlkit.dumps(document)
+        if _values(text) != wanted:
             raise ServiceError("The description has a layout that cannot be edited.", f"Write {setting} yourself.")
     return text
 
@@ -96,27 +86,20 @@ def _assign(document: MutableMapping[str, Any], setting: Setting) -> None:
         if isinstance(part, str) and part not in table:
             table[part] = {}
         table = table[part]
-    if not isinstance(setting.value, tuple):
+    if isinstance(setting.value, Table):
+        entry: dict[str, Any] = {}
+        for key, value in setting.value.items:
+            _assign(entry, Setting(tuple(key.split(".")), value))
+        if name in table:
+            table[name].append(entry)
+        else:
+            table[name] = [entry]
+    elif not isinstance(setting.value, tuple):
         table[name] = setting.value
     elif setting.extends and name in table:
         table[name].extend([item for item in setting.value if item not in table[name]])
     else:
         table[name] = list(setting.value)
-
-
-def _add_below_header(text: str, setting: Setting) -> list[str]:
-    headers = re.finditer(rf"^[ \t]*\[+[ \t]*{setting.key[0]}[ \t]*\]", text, re.MULTILINE)
-    return [_add_before_next_table(text, header.end(), setting) for header in headers]
-
-
-def _add_before_next_table(text: str, start: int, setting: Setting) -> str:
-    """Add the setting after its table's last key. tomlkit would add it below the next table's comment."""
-    following = re.compile(r"^[ \t]*\[+[ \t]*[a-z]", re.MULTILINE).search(text, start)
-    lines = text[: following.start() if following else None].split("\n")
-    while lines and lines[-1].strip()[:1] in ("", "#"):
-        lines.pop()
-    head = "\n".join(lines)
-    return f"{head}\n{Setting(setting.key[-1:], setting.value)}{text[len(head) :]}"
 
 
 def _values(text: str) -> dict[str, Any] | None:
