@@ -6,7 +6,6 @@ Formats are recognized by their content, never by a file's name. No name in an a
 import bz2
 import codecs
 import gzip
-import io
 import lzma
 import re
 import shutil
@@ -18,7 +17,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any, NamedTuple
+from typing import Any
 
 from exec_wrapper.stores.dumps.errors import DumpError, Notes
 
@@ -36,6 +35,7 @@ _DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
 }
 _UNPACK = "Unpack it with `%s`, and import the result."
 _AS_SQL = "Export the database again, in the format SQL."
+_AS_WRITTEN = "PowerShell's `>` writes UTF-16. Dump again with --result-file=FILE, or --file=FILE for pg_dump."
 _FOREIGN = (
     (rb"\x28\xb5\x2f\xfd", "compressed with Zstandard", _UNPACK % "zstd -d"),
     (rb"\x04\x22\x4d\x18", "compressed with LZ4", _UNPACK % "lz4 -d"),
@@ -44,15 +44,10 @@ _FOREIGN = (
     (rb"Salted__|age-encryption|-----BEGIN (PGP|AGE) ", "encrypted", "Decrypt it, and import the result."),
     (rb"SQLite format 3\0", "an SQLite database", "Put it into a state directory, and import that with --files."),
     (rb"XBSTCK01", "a physical backup", "Restore it on a server, and dump the database with mariadb-dump."),
+    (rb"\xff\xfe|\xfe\xff|\0|[^\0]\0", "UTF-16, UTF-32 or binary data", _AS_WRITTEN),
     (rb"(\xef\xbb\xbf)?\s*<", "an XML or HTML document", _AS_SQL + " A failed download leaves an HTML page."),
     (rb"(\xef\xbb\xbf)?\s*[\[{]", "a JSON document", _AS_SQL),
     (rb"(--|#|/\*)[^\n]*\r[^\r\n\0][^\n]*\Z", "text whose lines end in CR alone", "Convert it with `mac2unix`."),
-)
-_ENCODINGS = (
-    (re.escape(codecs.BOM_UTF32_LE) + b"|" + codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE + b"|" + codecs.BOM_UTF16_BE, "utf-16"),
-    (rb"([^\0]\0){4}", "utf-16-le"),
-    (rb"(\0[^\0]){4}", "utf-16-be"),
 )
 _CONVERTED_HEADER = re.compile(
     rb"(?:[^\r\n]*\r\n){0,3}-- (PostgreSQL database( cluster)? dump|(MySQL|MariaDB) dump [^\r\n]*)\r\n"
@@ -60,18 +55,12 @@ _CONVERTED_HEADER = re.compile(
 _DUMP_NAME = re.compile(r".*\.(sql|mysql|pgsql|psql|dump|pgdump|dmp|backup)(\.(gz|bz2|xz|zip|zst|lz4))?", re.IGNORECASE)
 _METADATA_NAME = re.compile(r"(.*/)?(__MACOSX/.*|\._[^/]*|\.DS_Store)")
 
-Restorer = Callable[[Path], Iterator[bytes]]
+Script = Iterator[bytes]
+"""The lines of a dump's SQL text, in the encoding that it declares."""
+Restorer = Callable[[Path], Script]
 """Turns an archive of `pg_dump`, a file or a directory, into the lines of its SQL script."""
 _Members = dict[str, Callable[[], Any]]
 """The regular files of an archive by name, each with a function that opens it."""
-
-
-class Script(NamedTuple):
-    """The SQL text of a dump."""
-
-    lines: Iterator[bytes]
-    is_transcoded: bool = False
-    """Whether the file was UTF-16 or UTF-32. The lines are then UTF-8, whichever encoding the text declares."""
 
 
 @contextmanager
@@ -84,7 +73,7 @@ def opened(path: Path, restore: Restorer | None, notes: Notes) -> Iterator[Scrip
     with ExitStack() as stack:
         with _reading():
             script = _Unpacker(stack, restore, notes).unpack(path)
-        yield Script(stack.enter_context(closing(_guarded(script.lines))), script.is_transcoded)
+        yield stack.enter_context(closing(_guarded(script)))
 
 
 class _Unpacker:
@@ -159,19 +148,14 @@ class _Unpacker:
         return self._of_stream(members[dumps[0]]())
 
     def _of_text(self, stream: Any, head: bytes) -> Script:
-        encoding = next((name for magic, name in _ENCODINGS if re.match(magic, head)), None)
-        lines: Iterator[bytes] = iter(stream)
-        if encoding is not None:
-            self._notes.add(f"the dump is in {encoding.upper()}; if a Windows shell wrote it, check its non-ASCII text")
-            lines = map(str.encode, self._stack.enter_context(io.TextIOWrapper(stream, encoding, newline="\n")))
-            head = head.decode(encoding, "ignore").encode()
-        elif head.startswith(codecs.BOM_UTF8):
+        lines: Script = iter(stream)
+        if head.startswith(codecs.BOM_UTF8):
             head = head[len(stream.read(len(codecs.BOM_UTF8))) :]
         if _CONVERTED_HEADER.match(head):
             # These programs write LF. So every LF has become CRLF, also inside values, as in Windows' text mode.
             self._notes.add("the dump's line ends were converted to CRLF, and are converted back")
             lines = (line[:-2] + b"\n" if line.endswith(b"\r\n") else line for line in lines)
-        return Script(lines, encoding is not None)
+        return lines
 
     def _copied(self, files: _Members) -> Path:
         """Copy files with plain names into a temporary directory, because `pg_restore` needs a path."""
@@ -184,7 +168,7 @@ class _Unpacker:
     def _restored(self, path: Path) -> Script:
         if self._restore is None:
             raise wrong_database("PostgreSQL")
-        return Script(self._restore(path))
+        return self._restore(path)
 
 
 def wrong_database(kind: str) -> DumpError:

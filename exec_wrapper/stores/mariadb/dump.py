@@ -122,12 +122,12 @@ class _Loader:
     """Executes one script."""
 
     def __init__(self, connection: Any, script: Script, notes: Notes) -> None:
-        self._connection, self._notes, self._is_transcoded = connection, notes, script.is_transcoded
+        self._connection = connection
+        self._notes = notes
         major, minor, patch = map(int, re.findall(rb"\d+", self._query(b"SELECT @@version")[0][0])[:3])
-        self._splitter = Splitter(script.lines, major * 10000 + minor * 100 + patch)
+        self._splitter = Splitter(script, major * 10000 + minor * 100 + patch)
         self._ending = Ending(MARIADB, notes)
         self._databases: set[bytes] = set()
-        self._charset = b""
         self._has_replaced_collation = False
         self._follow_settings()
         self._server_mode = self._splitter.sql_mode
@@ -219,8 +219,6 @@ class _Loader:
 
     def _execute(self, statement: Piece) -> None:
         code = statement.code.strip()
-        if self._is_transcoded and not statement.text.isascii():
-            self._require_transcodable(statement)
         result = self._send(self._missing_settings(code) + statement.text, statement.line_number)
         if result.warning_count:
             self._judge_warnings(statement)
@@ -256,21 +254,14 @@ class _Loader:
                 result = cursor._result
         return result
 
-    def _require_transcodable(self, statement: Piece) -> None:
-        if not self._charset.startswith(b"utf8") or b"_binary" in statement.code:
-            cause = "line %d has bytes that were not UTF-8 before the file was converted to UTF-16"
-            raise DumpError(cause % statement.line_number, _UTF8)
-
     def _follow_settings(self) -> None:
         """Turn the loader's checks on again after a SET, and read the settings that affect parsing."""
         # Without unique checks, rows that are equal only in a replaced collation could corrupt an index.
         self._query(b"SET unique_checks = 1, max_error_count = %d" % WARNINGS_MAX)
         settings = b"SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY) LIMIT 1"
-        self._splitter.sql_mode, self._charset = self._query(settings)[0]
-        if self._charset in _UNSAFE_CHARSETS:
-            raise DumpError(
-                f"the dump uses the character set {shown(self._charset)}, which an import does not read", _UTF8
-            )
+        self._splitter.sql_mode, charset = self._query(settings)[0]
+        if charset in _UNSAFE_CHARSETS:
+            raise DumpError(f"the dump uses the character set {shown(charset)}, which an import does not read", _UTF8)
 
     def _follow_structure(self, code: bytes, line_number: int) -> None:
         """Tell `Ending` what a statement opens or closes: a transaction, table locks, or saved settings."""

@@ -96,8 +96,9 @@ class _Loader:
     """Executes one script."""
 
     def __init__(self, connection: Any, script: Script, notes: Notes) -> None:
-        self._connection, self._notes, self._is_transcoded = connection, notes, script.is_transcoded
-        self._splitter = Splitter(script.lines)
+        self._connection = connection
+        self._notes = notes
+        self._splitter = Splitter(script)
         self._pieces = iter(self._splitter)
         self._ending = Ending(POSTGRESQL, notes)
         self._database: bytes | None = None
@@ -204,7 +205,7 @@ class _Loader:
             cause = "{}: PostgreSQL error: {}".format(where, str(error).split("\n")[0])
             raise DumpError(cause, _REMEDIES.get(error.pgcode, _ANY_REMEDY)) from error
         self._judge_notices(where)
-        self._follow_settings(where, statement.text.isascii() and (data is None or data.is_ascii))
+        self._follow_settings()
 
     def _send(self, cursor: Any, text: bytes) -> None:
         """Execute a statement. Its own names are resolved with the dump's search path, whenever that works."""
@@ -225,14 +226,12 @@ class _Loader:
             if level == "WARNING":
                 self._notes.add("PostgreSQL warns: " + message)
 
-    def _follow_settings(self, where: str, was_ascii: bool) -> None:
+    def _follow_settings(self) -> None:
         setting = self._connection.get_parameter_status
         self._splitter.has_standard_strings = setting("standard_conforming_strings") == "on"
         encoding = setting("client_encoding")
         if encoding in _UNSAFE_ENCODINGS:
             raise DumpError(f"the dump uses the encoding {encoding}, which an import does not read", _UTF8)
-        if self._is_transcoded and not was_ascii and encoding != "UTF8":
-            raise DumpError(f"{where} was in {encoding} before the file was converted to UTF-16", _UTF8)
 
 
 @contextmanager
@@ -252,7 +251,6 @@ class _CopyData:
         self._pieces = pieces
         self._has_ended = False
         self._error: DumpError | None = None
-        self.is_ascii = True
 
     def read(self, size: int) -> bytes:
         """Return whole lines of about `size` bytes in all, or nothing at the end."""
@@ -265,7 +263,6 @@ class _CopyData:
         except DumpError as error:
             self._error = error  # psycopg2 replaces it with an error of its own.
             raise
-        self.is_ascii &= data.isascii()
         return bytes(data)
 
     def drain(self) -> None:

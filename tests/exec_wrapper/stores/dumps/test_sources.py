@@ -40,7 +40,7 @@ def read(tmp_path: Path) -> Callable[[bytes], bytes]:
     def read(content: bytes) -> bytes:
         (tmp_path / "dump").write_bytes(content)
         with opened(tmp_path / "dump", None, Notes()) as script:
-            return b"".join(script.lines)
+            return b"".join(script)
 
     return read
 
@@ -56,15 +56,20 @@ PACKED = {
 }
 ENCODED = {
     "byte order mark": codecs.BOM_UTF8 + DUMP,
-    **{name: TEXT.encode(name) for name in ("utf-16", "utf-16-le", "utf-16-be", "utf-32")},
     "text mode of Windows": DUMP.replace(b"\n", b"\r\n"),
-    "PowerShell": TEXT.replace("\n", "\r\n").encode("utf-16"),
 }
 
 
 @pytest.mark.parametrize("form", [*PACKED, *ENCODED])
 def test_the_text_is_found_unchanged(read: Callable[[bytes], bytes], form: str) -> None:
     assert read((PACKED | ENCODED)[form]) == DUMP
+
+
+@pytest.mark.parametrize("mark", ["", "\N{BYTE ORDER MARK}"])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_a_dump_in_utf16_or_utf32_is_refused(read: Callable[[bytes], bytes], encoding: str, mark: str) -> None:
+    with pytest.raises(DumpError, match="is UTF-16, UTF-32"):
+        read((mark + TEXT).encode(encoding))
 
 
 def test_the_line_ends_of_an_unknown_maker_are_kept(read: Callable[[bytes], bytes]) -> None:

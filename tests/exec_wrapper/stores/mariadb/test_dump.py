@@ -193,8 +193,3 @@ def test_harmless_warnings_cannot_hide_a_truncated_value(server: Server) -> None
         server.load(
             f"SET sql_mode = ''; CREATE TABLE e (a enum('a'), b char(1)); INSERT INTO e VALUES {rows};".encode()
         )
-
-
-def test_text_that_was_not_utf8_is_refused_in_a_utf16_file(server: Server) -> None:
-    with pytest.raises(DumpError, match="converted to UTF-16"):
-        server.load(f"SET NAMES latin1; {TABLE}; INSERT INTO t VALUES (1, 'é');".encode("utf-16"))
