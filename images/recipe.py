@@ -4,7 +4,6 @@ A recipe lists the Debian release and packages, the wheels, the project packages
 the command that the guest starts. A `[variant.NAME]` table extends it. The structs below document the keys.
 """
 
-import re
 import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -174,13 +173,13 @@ def load_recipe(name: str, directory: Path = RECIPES) -> Recipe:
         raise RecipeInvalid(f"{path.name} {error}.", error.hint) from error
     except TooComplex as error:
         raise RecipeInvalid(f"{path.name}:{error.line}: {error}.", "Simplify the file.") from error
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
-        place = re.search(r"at line (\d+)", str(error))
-        hint = character_hint(text.split("\n")[int(place[1]) - 1]) if place else ""
-        raise RecipeInvalid(
-            f"{path.name}: {error}",
-            hint or "docs/internals/design/images.md#recipes lists the keys of a recipe.",
-        ) from error
+    except tomllib.TOMLDecodeError as error:
+        hint = character_hint(text.split("\n")[error.lineno - 1])
+        cause = f"{path.name}:{error.lineno}: not TOML: {error.msg}, at column {error.colno}."
+        raise RecipeInvalid(cause, hint or "Correct that line.") from error
+    except msgspec.ValidationError as error:
+        hint = "docs/internals/design/images.md#recipes lists the keys of a recipe."
+        raise RecipeInvalid(f"{path.name}: {error}", hint) from error
     if mistakes := list(_mistakes(recipe, path)):
         hint = "docs/internals/design/images.md#recipes lists the keys."
         raise RecipeInvalid(f"{path.name}: {'; '.join(mistakes)}.", hint)

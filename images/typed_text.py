@@ -1,46 +1,37 @@
 """Decodes hand-edited text files, and diagnoses invisible or look-alike characters in them. No I/O."""
 
-import codecs
 import re
 import unicodedata
 from typing import Final
 
-_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_UNMARKED: Final = ((re.compile(rb"(?:[^\0]\0){2}"), "utf-16-le"), (re.compile(rb"(?:\0[^\0]){2}"), "utf-16-be"))
 _STRING_OR_COMMENT: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*')|#.*""")
 _EXAMINED_CHARACTERS_MAX: Final = 1000
 _QUOTES: Final = re.compile("[\u00ab\u00b4\u00bb\u2018-\u201f\u2032\u2033\u2039\u203a\u300c\u300d\uff02\uff07]")
 
 
 class NotText(ValueError):
-    """Raised when the encoding of a file is not recognized."""
+    """Raised when a file is not text in UTF-8."""
 
-    def __init__(self, encoding: str, line: int) -> None:
-        """`line` is the 1-based line of the error, or 0 if it is unknown."""
-        super().__init__(f"is not {encoding} text")
+    hint = "save it with the encoding UTF-8"
+
+    def __init__(self, line: int) -> None:
+        """`line` is the 1-based line of the first wrong byte."""
+        super().__init__("is not UTF-8 text")
         self.line = line
-        self.hint = "save it with the encoding UTF-8"
 
 
 def decode_text(content: bytes) -> str:
-    """Decode UTF-8, UTF-16 or UTF-32, remove the byte order mark, and convert line endings to LF.
+    """Decode UTF-8, without a byte order mark, and convert line endings to LF.
 
     Raises:
-        NotText: the content has another encoding. Legacy encodings cannot be detected reliably.
+        NotText: the content has another encoding, or a NUL character.
     """
-    marked = (name for mark, name in _MARKS if content.startswith(mark))
-    unmarked = (name for start, name in _UNMARKED if start.match(content))
-    encoding = next(marked, None) or next(unmarked, "utf-8")
     try:
-        text = content.decode(encoding).lstrip("\N{BYTE ORDER MARK}")
+        text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = content[: error.start].count(b"\n") + 1 if encoding == "utf-8" else 0
-        raise NotText(encoding[:6].upper(), line) from error
+        raise NotText(error.object.count(b"\n", 0, error.start) + 1) from error
+    if "\0" in text:  # ASCII in UTF-16 is valid UTF-8 too.
+        raise NotText(text.count("\n", 0, text.index("\0")) + 1)
     return text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")
 
 

@@ -12,10 +12,9 @@ from msgspec import Meta
 from benchmarks.chaos.fault_kinds import KINDS, FaultName, Mechanism, Place
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report
-from replica_manager.config.loader import read_text
-from replica_manager.config.positions import KeyPath, find_positions
+from replica_manager.config.loader import parse, read_text
+from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import CELL_NAME_PATTERN, CrashMilliseconds, DiskMib, Faults, Milliseconds
-from replica_manager.config.syntax import parse
 
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 """At most an hour; a larger value is probably in the wrong unit."""
@@ -167,14 +166,10 @@ def load_schedule(path: Path) -> Schedule:
 
 def examine(text: str) -> tuple[Schedule, Report]:
     """Parse `text`; return the schedule and all its errors. Pure."""
-    parsed = parse(text, Schedule)
-    report = Report(
-        positions=find_positions(parsed.text),
-        findings=list(parsed.findings),
-        broken_keys=parsed.broken_keys,
-        is_partial=bool(parsed.findings),
-    )
-    schedule = decode_as(Schedule, parsed.values, report)
+    values, report = parse(text)
+    if report.findings:
+        return decode_as(Schedule, {}, Report()), report
+    schedule = decode_as(Schedule, values, report)
     if not re.fullmatch(CELL_NAME_PATTERN, schedule.name):
         hint = "use at most 24 characters: a-z, 0-9, and hyphens between them"
         report.error(("name",), f"{schedule.name!r} is not a valid cell name", hint)

@@ -18,6 +18,7 @@ from images.errors import RecipeInvalid
 from images.input_limits import read_limited
 from images.services.schema import CallKind, Mail, Outside, ServiceDescription
 from images.services.secrets import create_secret, read_secret
+from images.typed_text import NotText, decode_text
 from images.whole_files import write_whole
 
 GATEWAY_DIRECTORY_NAME: Final = "gateway"
@@ -168,10 +169,13 @@ def read_authorities(path: Path) -> str:
     """Return the certificates in a `ca_file`, without the text around them.
 
     Raises:
-        RecipeInvalid: it has no certificate, or a malformed one.
+        RecipeInvalid: it is not text, or has no certificate, or a malformed one.
         OSError: it cannot be read.
     """
-    content = read_limited(path).replace(b"\0", b"").decode("ascii", "replace")  # UTF-16 has a NUL for each letter.
+    try:
+        content = decode_text(read_limited(path))
+    except NotText as error:
+        raise RecipeInvalid(f"{path} {error}.", error.hint) from error
     bodies = re.findall(rf"{_BEGIN}([A-Za-z0-9+/=\s]+){_END}", content)
     text = "".join("\n".join([_BEGIN, *body.split(), _END, ""]) for body in bodies)
     try:

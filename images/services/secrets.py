@@ -37,8 +37,8 @@ def ensure_secrets(directory: Path, names: Iterable[str], variables: Iterable[st
         found[name] = read_secret(directory, name).encode()
     for name in (variable for variable in variables if variable not in found):
         value = variable_value(_read_text(directory / name))
-        if not value or "\0" in value:
-            raise RecipeInvalid(f"The secret {directory / name} is empty or has a NUL character.", "Correct it.")
+        if not value:
+            raise RecipeInvalid(f"The secret {directory / name} is empty.", "Correct it.")
         found[name] = value.encode()
     return found
 

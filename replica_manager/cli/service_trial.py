@@ -21,7 +21,6 @@ lazy from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_descr
 lazy from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND
 lazy from images.services.schema import TEMPLATES
 lazy from images.typed_text import decode_text
-lazy from replica_manager.deploy.hosts.cell_file import encode_like
 lazy from replica_manager.protocol.addresses import parse_address
 lazy from replica_manager.records.state_files.state_disk import OpenStateFile
 lazy from replica_manager.services.errors import ServiceError
@@ -293,7 +292,7 @@ def rehearse(
             if not no_trials:
                 search.run()
             if fix and search.best.settings:
-                replace_content(file, content, encode_like(content, with_settings(text, search.best.settings)))
+                replace_content(file, content, with_settings(text, search.best.settings).encode())
                 fixed_file = str(file)
         finally:  # Neither Ctrl-C nor a file that cannot be written may cost the report.
             for one in (first, search.best.result):

@@ -208,10 +208,9 @@ def _check_servers(config: Config, report: Report) -> None:
     if wanted > SERVERS_MAX:
         report.error(F, f"f = {f} needs {wanted} servers; a cell has at most {SERVERS_MAX}", uses=uses)
     elif found != wanted:
-        if not report.is_partial:
-            message = f"the cell needs {wanted} [[server]] sections, found {found}"
-            hint = f"the number is {mode_of(config.cell.mode, 1).server_count - 1}f + 1 unless [cell] sets `servers`"
-            report.error(("server",), message, hint, uses=uses)
+        message = f"the cell needs {wanted} [[server]] sections, found {found}"
+        hint = f"the number is {mode_of(config.cell.mode, 1).server_count - 1}f + 1 unless [cell] sets `servers`"
+        report.error(("server",), message, hint, uses=uses)
     elif weights and len(weights) != found:
         report.error(WEIGHTS, f"{len(weights)} weights for {found} servers", "give one weight per server", uses=uses)
     elif sum(map(bool, weights or [1] * found)) <= f:

@@ -163,10 +163,9 @@ def _decode_list[Section: msgspec.Struct](
 def _missing(field: FieldInfo, section: type[msgspec.Struct] | None, path: KeyPath, report: Report) -> Any:
     if not field.required:
         return msgspec.UNSET
-    if not report.is_partial:
-        what = f"section [{field.name}]" if section is not None else f"`{field.name}`"
-        words = "" if section is not None else f"it takes {describe_type(field.type)}"
-        report.error(path, f"{what} is missing", words)
+    what = f"section [{field.name}]" if section is not None else f"`{field.name}`"
+    words = "" if section is not None else f"it takes {describe_type(field.type)}"
+    report.error(path, f"{what} is missing", words)
     report.taint(path)
     if section is not None:
         # `path` is tainted, so the section's required fields are not reported as missing too.

@@ -60,10 +60,6 @@ class Report:
 
     positions: Mapping[KeyPath, int] = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
-    broken_keys: frozenset[str] = frozenset()
-    """Keys on lines with syntax errors."""
-    is_partial: bool = False
-    """True if the file has syntax errors. A key that seems to be missing may then be on an unparsable line."""
     document: type | None = None
     """The schema class of the file. Set by `decode.decode_as`."""
     _tainted: set[KeyPath] = field(default_factory=set)
@@ -110,8 +106,6 @@ class Report:
         return next((place for place in (path, *uses) if place in self.positions), path)
 
     def _is_tainted(self, path: KeyPath) -> bool:
-        if any(key in self.broken_keys for key in path):
-            return True
         return any(path[:length] in self._tainted for length in range(1, len(path) + 1))
 
 

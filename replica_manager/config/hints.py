@@ -1,4 +1,4 @@
-"""Suggests corrections for invalid values and lines in a TOML file. Does no I/O.
+"""Suggests corrections for invalid values in a TOML file. Does no I/O.
 
 A hint proposes a specific value only if the schema accepts that value.
 """
@@ -8,17 +8,15 @@ import re
 import shlex
 import types
 import typing
-from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
-from images.typed_text import character_hint, hidden_character
+from images.typed_text import hidden_character
 from replica_manager.config.findings import did_you_mean, has_url_password
 
 _CHARACTERS_MAX = 1000
-"""A longer value or line gets no hint that quotes it."""
-_ASSIGNMENT = re.compile(r"\s*([\w-]+)\s*=\s*(.*?)(?:\s+#.*)?\s*")
+"""A longer value gets no hint that quotes it."""
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 _NUMBER = re.compile(r"(?:0|[1-9][0-9]{0,30}(?:_[0-9]{3})*)(\.[0-9]+)?")
 _SHELL_SYNTAX = re.compile(r"[|&;<>$`*]|^\w+=")
@@ -37,37 +35,6 @@ def value_hint(key: str, wanted: Any, value: Any) -> str:
         hint = _text_hint(key, wanted, value)
         return f"{hint} without quotes" if hint == f"write {value.lower()}" else hint
     return _text_hint(key, wanted, str(value)) if base is bool else ""
-
-
-def line_hint(message: str, line: str, document: type | None) -> str:
-    """Return a hint for a `line` that `tomllib` rejected with `message`. `document` is the file's schema class."""
-    start = line.lstrip()
-    if "\r" in line:
-        return "save the file with LF or CRLF line endings"
-    if hint := character_hint(line):
-        return hint
-    if start.startswith((";", "//")):
-        return "a comment begins with #"
-    if re.match(r"[\w-]+\s*:", start):
-        return "write `key = value`, with an equals sign"
-    if message.startswith("Unclosed array"):
-        is_closed = start.partition("#")[0].rstrip().endswith("]")
-        return "separate the elements with commas" if is_closed else _UNCLOSED
-    if message.startswith(("Cannot declare", "Cannot overwrite")):
-        return _REPEATED_SECTION if start.startswith("[") else "the key appears twice"
-    if message.startswith(("Unescaped", "Invalid hex value")):
-        return "write each backslash twice, or put the text in single quotes"
-    if message.startswith(("Illegal character '\\n'", "Unterminated", 'Expected "\'"')):
-        return "the closing quote is missing"
-    found = _ASSIGNMENT.fullmatch(line) if len(line) <= _CHARACTERS_MAX else None
-    if found is None or not found[2] or found[2][0] in "\"'[{":
-        return ""
-    hints = {_text_hint(found[1], wanted, found[2]) for wanted in _types_of(found[1], document)} - {""}
-    return hints.pop() if len(hints) == 1 else ""
-
-
-_UNCLOSED = "the list that begins here lacks its closing `]` or a comma"
-_REPEATED_SECTION = "a section may appear only once, unless every occurrence has double brackets"
 
 
 def command_hint(command: str) -> str:
@@ -96,16 +63,6 @@ def _text_hint(key: str, wanted: Any, text: str) -> str:
         is_one = not re.search(r"[\s,]", text) and is_accepted([text], wanted)
         return f"write {_literal([text])}" if is_one else 'write a list with one string for each element: ["a", "b"]'
     return f"a string needs quotes: {_literal(text)}" if is_accepted(text, wanted) else ""
-
-
-def _types_of(key: str, section: type | None) -> Iterator[Any]:
-    """Yield the type of every field named `key` in `section` and the sections within it."""
-    if isinstance(section, type) and issubclass(section, msgspec.Struct):
-        for field in msgspec.structs.fields(section):
-            if key == field.name:
-                yield field.type
-            for inner in (field.type, *typing.get_args(field.type)):
-                yield from _types_of(key, inner)
 
 
 def _is_union(wanted: Any) -> bool:

@@ -1,11 +1,10 @@
-"""Loads a configuration file and reports all its errors at once.
+"""Loads a configuration file and reports its first syntax error, or else all its errors at once.
 
 The steps are: TOML syntax, individual fields (`decode`), defaults (`defaults`), and rules that involve several values
 (`value_rules`, `member_rules`). Each error is reported once, without follow-up errors. `admin.checks.preflight` adds
 the checks that depend on this machine.
 
-Every member runs this code. The modules that diagnose a mistyped file, `syntax` and `hints`, are loaded only if the
-file has such a mistake.
+Every member runs this code. It loads `hints` only if the file has a value of the wrong type.
 """
 
 import tomllib
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from images.input_limits import TEXT_BYTES_MAX, TooComplex, load_toml
-from images.typed_text import NotText, decode_text
+from images.typed_text import NotText, character_hint, decode_text
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete, derive_defaults, with_image_defaults
 from replica_manager.config.findings import ConfigError, Finding, Report
@@ -23,7 +22,6 @@ from replica_manager.config.schema import Config, FrontSection
 from replica_manager.config.value_rules import check_paths, check_values
 lazy from replica_manager.config.byzantine_rules import check_byzantine
 lazy from replica_manager.config.front_rules import check_front
-lazy from replica_manager.config.syntax import parse
 
 FILE_BYTES_MAX = TEXT_BYTES_MAX
 """A configuration has a few kilobytes. A much larger file is probably the wrong file."""
@@ -61,12 +59,14 @@ class FileWatch:
         return config if config.cell.name == self._cell else None
 
 
-def examine(path: Path) -> tuple[Config, Report]:
-    """Return the configuration in `path` and all findings. Invalid values are replaced by placeholders."""
-    text = read_text(path)
-    if isinstance(text, Finding):
-        return complete(decode({}, Report(is_partial=True)), path), Report(findings=[text])
-    values, report = _parse(text)
+def examine(path: Path, text: str | Finding | None = None) -> tuple[Config, Report]:
+    """Return the configuration in `path` and all findings. Invalid values are replaced by placeholders.
+
+    `text` stands in for the result of `read_text`. If the file is not TOML, the report has no positions.
+    """
+    values, report = parse(read_text(path) if text is None else text)
+    if report.findings:
+        return complete(decode({}, Report()), path), report
     config = decode(values, report)
     check_paths(config, report)
     config = complete(with_image_defaults(config, path, report), path)
@@ -80,14 +80,22 @@ def examine(path: Path) -> tuple[Config, Report]:
     return config, report
 
 
-def _parse(text: str) -> tuple[dict[str, Any], Report]:
-    """Return the values in `text`, and a report with their line numbers and with the syntax errors."""
+def parse(text: str | Finding) -> tuple[dict[str, Any], Report]:
+    """Return the values in a result of `read_text`, and a report with their lines.
+
+    If it is not TOML, there are no values, and the report has one finding. That never quotes a value, which may be a
+    secret.
+    """
+    if isinstance(text, Finding):
+        return {}, Report(findings=[text])
     try:
         return load_toml(text), Report(positions=find_positions(text))
-    except tomllib.TOMLDecodeError, TooComplex:
-        parsed = parse(text, Config)
-    positions = find_positions(parsed.text)
-    return parsed.values, Report(positions, list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
+    except TooComplex as error:
+        finding = Finding("error", error.line, "", str(error))
+    except tomllib.TOMLDecodeError as error:
+        hint = character_hint(text.split("\n")[error.lineno - 1])
+        finding = Finding("error", error.lineno, "", f"not TOML: {error.msg}, at column {error.colno}", hint)
+    return {}, Report(findings=[finding])
 
 
 def read_text(path: Path) -> str | Finding:

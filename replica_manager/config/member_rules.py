@@ -47,7 +47,7 @@ def check_members(config: Config, report: Report) -> None:
 def _check_server_count(config: Config, report: Report) -> None:
     mode = mode_of(config.cell.mode, config.cell.f)
     wanted = mode.server_count
-    if len(config.server) != wanted and not report.is_partial and not config.cell.is_byzantine:
+    if len(config.server) != wanted and not config.cell.is_byzantine:
         hint = "a one-machine cell may omit all [[server]] sections" if config.cell.kind == "one-machine" else ""
         report.error(
             ("server",),
@@ -69,7 +69,7 @@ def _check_witness_count(config: Config, report: Report) -> None:
             "remove this key to use the default",
             uses=(F, MODE),
         )
-    elif len(config.witness) != wanted and not report.is_partial:
+    elif len(config.witness) != wanted:
         report.error(
             ("witness",),
             f"the cell needs {wanted} [[witness]] sections, found {len(config.witness)}",
@@ -184,7 +184,7 @@ def _check_framed_addresses(config: Config, report: Report) -> None:
         for index in with_address:
             message = 'unused: with listen = "framed", public_address already serves the framed protocol'
             report.warning(("server", index, "framed_address"), message, uses=(LISTEN,))
-    elif with_address and len(with_address) < len(config.server) and not report.is_partial:
+    elif with_address and len(with_address) < len(config.server):
         without = next(index for index, server in enumerate(config.server) if not server.framed_address)
         message = f"server[{with_address[0]}] has a `framed_address`, but this server has none"
         hint = "`spare proxy` can fail over only to a server that has one"

@@ -124,7 +124,7 @@ def _check_second_images(config: Config, report: Report) -> None:
         elif config.cell.max_protocol_version < DIVERSITY_SINCE:
             message = f"two images on one server need protocol version {DIVERSITY_SINCE}"
             report.error(path, message, "remove `max_protocol_version` from [cell]")
-        elif not server.image and not report.is_partial:
+        elif not server.image:
             report.error(path, "the server has no first image", "set `image` here or in [service]")
         elif command and not any("{program}" in word for word in command):
             message = "the command does not contain {program}, so both domains would run the same program"
@@ -139,7 +139,7 @@ def _check_driver(config: Config, report: Report) -> None:
         _check_containers(config, report)
     image: KeyPath = ("service", "image")
     for index, server in enumerate(config.server):
-        if not server.image and not report.is_partial:
+        if not server.image:
             path = ("server", index, "image") if report.is_given(("server", index, "image")) else image
             report.error(
                 path,
@@ -184,7 +184,7 @@ def _check_subprocess(config: Config, report: Report) -> None:
             uses=(DRIVER,),
         )
     command = config.service.command
-    if not command and not all(server.image for server in config.server) and not report.is_partial:
+    if not command and not all(server.image for server in config.server):
         report.error(
             ("service", "command"),
             'driver = "subprocess" needs the command of the wrapper, or an image',

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from replica_manager.config.loader import examine
+from replica_manager.config.loader import examine, read_text
 from replica_manager.config.paths import OWNER_MARK, CellPaths, is_marked, marks_directories
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ForeignDirectory, ProcessError
@@ -83,7 +83,9 @@ def original_of(config: Config) -> Config | None:
     home = recorded_home(config)
     if home is None or Path(home.file).resolve() == config.path or not os.path.isfile(home.file):
         return None
-    original, _ = examine(Path(home.file))  # A mistake in that file must not end its protection.
+    original, report = examine(Path(home.file))  # A mistake in that file must not end its protection.
+    if not report.positions:  # It cannot be read, so assume that it says the same as its copy.
+        original, _ = examine(Path(home.file), read_text(config.path))
     has_state = os.path.lexists(Path(original.cell.state_dir, OWNER_MARK))
     return original if has_state and original.cell.name in (config.cell.name, "") else None
 

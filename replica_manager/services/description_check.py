@@ -47,9 +47,8 @@ from images.services.web_presets import NGINX_SECTIONS, WEB_SECTIONS, web_tier
 from images.typed_text import decode_text
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
-from replica_manager.config.loader import read_text
-from replica_manager.config.positions import KeyPath, find_positions
-from replica_manager.config.syntax import parse
+from replica_manager.config.loader import parse, read_text
+from replica_manager.config.positions import KeyPath
 from replica_manager.services.container_check import check_container, check_signal
 from replica_manager.services.outside_check import check_outside
 
@@ -108,12 +107,10 @@ def load_description(path: Path, edited: str | None = None) -> ServiceDescriptio
 def _examine(path: Path, edited: str | None = None) -> tuple[ServiceDescription | None, list[Finding]]:
     if not os.path.exists(path):
         return None, [Finding("error", 0, "", "there is no such file", "create one with `spare service new`")]
-    text = read_text(path) if edited is None else edited
-    if isinstance(text, Finding):
-        return None, [text]
-    parsed = parse(text, ServiceDescription)
-    report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
-    service = decode_as(ServiceDescription, parsed.values, report)
+    values, report = parse(read_text(path) if edited is None else edited)
+    if report.findings:
+        return None, report.findings
+    service = decode_as(ServiceDescription, values, report)
     if service.nfs is None:
         _check_wrapped(service, path, report)
     else:
@@ -148,7 +145,7 @@ def _check_nfs(service: ServiceDescription, nfs: Nfs, report: Report) -> None:
     for key in service.__struct_fields__:
         if key not in _WITH_NFS and report.is_given((key,)):
             report.error((key,), "does not apply with [nfs], where the cell runs only the file server", "remove it")
-    if service.secrets != [FRONT_KEY] and not report.is_partial:
+    if service.secrets != [FRONT_KEY]:
         hint = f'write secrets = ["{FRONT_KEY}"] at the top of the file'
         report.error(("nfs",), "needs exactly one secret", hint, uses=(("secrets",),))
     if service.disk_mib < disk_mib_min(nfs.quota_mib):
@@ -176,7 +173,7 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
     given = [name for name in WEB_SECTIONS if getattr(service, name) is not None]
     if service.mariadb is not None and service.mariadb.serve:
         report.error(("mariadb", "serve"), "only PostgreSQL can be served", "remove this key, or use [postgresql]")
-    elif not given and not report.is_partial:
+    elif not given:
         sections = ", ".join(f"[{name}]" for name in WEB_SECTIONS if name != "http")
         hint = f"add {sections}, or [http] with a [[process]]"
         hint += "; to serve the database itself, write serve = true under [postgresql]" if service.postgresql else ""
@@ -185,7 +182,7 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
         )
     for name in given[1:]:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
-    if given == ["http"] and not service.process and not report.is_partial:
+    if given == ["http"] and not service.process:
         report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
     if given in (["http"], ["node"], ["java"], ["container"]) and report.is_given(("body_mib_max",)):
         report.warning(("body_mib_max",), f"has no effect with [{given[0]}]", "set the limit in the service")
@@ -203,7 +200,7 @@ def _check_served(service: ServiceDescription, report: Report) -> None:
     unfit += [("periodic", index, "path") for index, job in enumerate(service.periodic) if job.path is not None]
     for path in unfit:
         report.error(path, "does not apply with serve = true, where the cell runs only PostgreSQL", "remove it")
-    if not {OWNER_PASSWORD, FRONT_KEY} <= set(service.secrets) and not report.is_partial:
+    if not {OWNER_PASSWORD, FRONT_KEY} <= set(service.secrets):
         hint = f'write secrets = ["{OWNER_PASSWORD}", "{FRONT_KEY}"] at the top of the file'
         report.error(("postgresql", "serve"), "needs two secrets", hint, uses=(("secrets",),))
 
@@ -262,7 +259,7 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
             hint = 'if it is a file that a step or a request creates, add a [[file]] with this path and content = ""'
             report.warning(path, f"{directory} becomes a directory unless the image has a file there", hint)
     has_store = service.state or any(db is not None for db in (service.mariadb, service.postgresql, service.redis))
-    if not has_store and service.container is None and not report.is_partial and not report.findings:
+    if not has_store and service.container is None and not report.findings:
         report.warning(
             ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
         )
@@ -276,7 +273,7 @@ def _may_be_mistaken_for_file(path: str, service: ServiceDescription) -> bool:
 
 
 def _check_exclusions(service: ServiceDescription, report: Report) -> None:
-    if not service.state_exclude or report.is_partial or service.container is not None:
+    if not service.state_exclude or service.container is not None:
         return  # Only the build knows the volumes of a container image.
     directories = [*service.state, *(web_tier(service).state if service.php else ())]
     for index, pattern in enumerate(service.state_exclude):
@@ -364,13 +361,13 @@ def _check_work(service: ServiceDescription, report: Report) -> None:
             report.error(path, "an earlier [[periodic]] does the same work", uses=((*path, "path"), (*path, "command")))
         elif (periodic.path is None) == (not periodic.command):
             report.error(path, "needs either `path` or `command`", uses=((*path, "path"), (*path, "command")))
-        elif periodic.command and periodic.command[0] not in commands and not report.is_partial:
+        elif periodic.command and periodic.command[0] not in commands:
             name = periodic.command[0]
             report.error((*path, "command"), f"there is no [[command]] `{name}`", did_you_mean(name, commands))
 
 
 def _check_workers(service: ServiceDescription, report: Report) -> None:
-    if service.worker and service.redis is None and not report.is_partial:
+    if service.worker and service.redis is None:
         report.error(("worker", 0), "a worker takes its jobs from Redis", "add [redis]")
     watched: set[tuple[str | None, int, str]] = set()
     for index, worker in enumerate(service.worker):
@@ -398,7 +395,7 @@ def _check_daemons(service: ServiceDescription, report: Report) -> None:
         path: KeyPath = ("daemon", index)
         if daemon.name in taken:
             report.error((*path, "name"), f"{taken[daemon.name]} has the name `{daemon.name}`", "choose another name")
-        if daemon.entrypoint and service.container is None and not report.is_partial:
+        if daemon.entrypoint and service.container is None:
             report.error((*path, "entrypoint"), "only a [container] has an entry point", "remove it")
         elif not daemon.entrypoint and not any(daemon.command[:1]):
             uses = ((*path, "command"), (*path, "entrypoint"))
@@ -527,7 +524,7 @@ def _check_hosts(service: ServiceDescription, report: Report) -> None:
         host = (section.host or "").lower() if section else ""
         if host != ADDRESS and re.fullmatch(r"[0-9.]+", host):
             report.error((kind, "host"), f"{host} is an address", f"give the application a name, or {ADDRESS}")
-        elif host and not report.is_partial and host in outside.hosts(service):
+        elif host and host in outside.hosts(service):
             report.error((kind, "host"), f"{host} is also the host of an [[outside]] rule", "choose another name")
 
 

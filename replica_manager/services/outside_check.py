@@ -72,7 +72,7 @@ def _check_mail(mail: Mail, report: Report) -> None:
         report.error(("mail", given), f"needs `{missing}` too", uses=(("mail", missing),))
     if mail.relay is None:
         for key in ("user", "ca_file", "address"):
-            if getattr(mail, key) is not None and not report.is_partial:
+            if getattr(mail, key) is not None:
                 message = "has no effect without `relay`, and mail waits in the outbox"
                 report.warning(("mail", key), message, 'add relay = "HOST:PORT"', uses=(("mail", "relay"),))
         return

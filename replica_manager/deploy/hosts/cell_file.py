@@ -1,7 +1,6 @@
 """Writes and edits the text of cell files, keeping comments and layout."""
 
 import ipaddress
-import itertools
 import re
 import tempfile
 from collections.abc import Sequence
@@ -11,7 +10,6 @@ from typing import Any, NamedTuple
 import tomlkit
 
 from agreement.identifiers import MemberId
-from images.typed_text import decode_text
 from replica_manager.admin.fault_model import FaultModel, fault_model
 from replica_manager.config.loader import examine
 from replica_manager.config.member_rules import OWN_ADDRESSES
@@ -25,7 +23,6 @@ PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT = 7700, 7701, 7800
 ADMIN_PORTS = {"server": 7300, "witness": 7350}
 _USER = re.compile(r"\w[\w.@-]*", re.ASCII)
 _CLIENT_KEYS = ("public_address", "framed_address")
-_ENCODINGS = ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
 
 
 class Host(NamedTuple):
@@ -201,15 +198,6 @@ def move_member(text: str, member: MemberId, host: Host, private: str = "", publ
     moved = tomlkit.dumps(document)
     require_valid(moved)
     return moved
-
-
-def encode_like(original: bytes, text: str) -> bytes:
-    """Encode `text` with the encoding, byte order mark and line endings of `original`; as UTF-8 if they are mixed."""
-    former = decode_text(original)
-    for encoding, mark, newline in itertools.product(_ENCODINGS, ("", "\N{BYTE ORDER MARK}"), ("\n", "\r\n", "\r")):
-        if (mark + former.replace("\n", newline)).encode(encoding) == original:
-            return (mark + text.replace("\n", newline)).encode(encoding)
-    return text.encode()
 
 
 def is_loopback(address: str) -> bool:

@@ -15,7 +15,7 @@ from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts import workstation
-from replica_manager.deploy.hosts.cell_file import encode_like, sections
+from replica_manager.deploy.hosts.cell_file import sections
 from replica_manager.deploy.hosts.facts import HostFacts, Request, Supplies, Survey
 from replica_manager.deploy.hosts.host_keys import HostKeys
 from replica_manager.deploy.hosts.layout import host_config, layout_of, require_deployable
@@ -188,7 +188,7 @@ def _prepare_workstation(survey: Survey, keys: HostKeys, catalog: Path, first: P
 
 def _rewrite(path: Path, text: str) -> None:
     staged = path.with_name(f".{path.name}.new")
-    replace_file(staged, encode_like(path.read_bytes(), text))
+    replace_file(staged, text.encode())
     with contextlib.suppress(PermissionError):  # under sudo, the file must keep its owner
         os.chown(staged, path.stat().st_uid, path.stat().st_gid)
     shutil.copymode(path, staged)

@@ -13,13 +13,11 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.backup_rules import is_remote
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete, derive_defaults, with_image_defaults
-from replica_manager.config.findings import Report
 from replica_manager.config.key_files import REVOKED, member_name
+from replica_manager.config.loader import parse
 from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, tpm_path
-from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config, ResourcesSection, ServerSection
 from replica_manager.config.signing_files import party_directory
-from replica_manager.config.syntax import parse
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import DATA_DIRECTORY, sections, sections_on
 from replica_manager.deploy.hosts.facts import Request
@@ -43,11 +41,10 @@ DEPARTURE_MARGIN_S = 10
 
 def host_config(text: str, catalog: Path) -> Config | None:
     """Return the configuration that a host with the images in `catalog` reads from `text`; None if it is invalid."""
-    parsed = parse(text, Config)
-    if isinstance(section := parsed.values.get("cell"), dict) and "speak_at_most" in section:
+    values, report = parse(text)
+    if isinstance(section := values.get("cell"), dict) and "speak_at_most" in section:
         section["max_protocol_version"] = section.pop("speak_at_most")  # The file of a member of 0.5.0 may have it.
-    report = Report(positions=find_positions(parsed.text), findings=list(parsed.findings))
-    config = decode(parsed.values, report)
+    config = decode(values, report)
     if any(finding.severity == "error" for finding in report.findings):
         return None
     here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog)))
@@ -67,7 +64,7 @@ def require_deployable(config: Config, text: str) -> None:
     if config.cell.kind != "hosts":
         raise DeployError("this is a one-machine cell", "for a cell of hosts, see `spare init --hosts`")
     require_toml_1_0(text)
-    values = parse(text).values
+    values, _ = parse(text)
     places = {"state_dir": [values["cell"].get("state_dir", "")]}
     if any(server.image for server in config.server):
         places["image_dir"] = [values.get("hypervisor", {}).get("image_dir", "")]

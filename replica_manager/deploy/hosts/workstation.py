@@ -21,9 +21,8 @@ from images.progress import BuildProgress
 from images.recipe import VARIANT_SEPARATOR, recipe_names
 from images.releases import require_supported
 from images.services.schema import DESCRIPTION_FILE, template_names
-from replica_manager.config.loader import read_text
+from replica_manager.config.loader import parse, read_text
 from replica_manager.config.schema import Config
-from replica_manager.config.syntax import parse
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.facts import Copy, Package, Request, Supplies, Survey
 from replica_manager.deploy.hosts.layout import import_file, referenced_files
@@ -126,8 +125,8 @@ def _require_supported_domains(survey: Survey, catalog: Path) -> None:
 def _is_outdated(survey: Survey, image: Path) -> bool:
     """Return whether the description of `image` is newer. A build that finds the same inputs also renews its time."""
     path = Path(survey.request.cell_file).with_name(DESCRIPTION_FILE)
-    text = read_text(path)
-    is_its_own = isinstance(text, str) and parse(text).values.get("name") == image.name.rpartition("-")[0]
+    values, _ = parse(read_text(path))
+    is_its_own = values.get("name") == image.name.rpartition("-")[0]
     return is_its_own and path.stat().st_mtime > image.stat().st_mtime
 
 

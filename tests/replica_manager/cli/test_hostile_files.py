@@ -20,7 +20,7 @@ CHECKS = pytest.mark.parametrize(
     [
         pytest.param("a." * 20_000 + "a = 1", "file:1: error: brackets or dotted keys", id="dotted key"),
         pytest.param("a = " + "9" * 5000, "file:1: error: a number has more", id="digits"),
-        pytest.param('x y = """\na = ' + "[" * 600 + '\n"""', "file:2: error: brackets", id="behind a syntax error"),
+        pytest.param('x y = """\na = ' + "[" * 600 + '\n"""', "file:1: error: not TOML", id="behind a syntax error"),
         pytest.param("a " + "=[" * 4 + "=]" * 9000 + " " * 500_000 + "x", "not TOML", id="long line"),
         pytest.param("a b = [\n" + "x\n" * 100_000, "not TOML", id="long broken list"),
         pytest.param('"\\u001b]0;a\\u0007\\r\\n" = 1', "unknown key `\\x1b]0;a\\x07\\r\\n`", id="controls"),

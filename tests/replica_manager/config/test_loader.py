@@ -122,12 +122,12 @@ def test_loopback_addresses_conflict_only_on_the_same_host(tmp_path: Path) -> No
 
 
 def test_all_mistakes_are_found_at_once(tmp_path: Path) -> None:
-    """Syntax, unknown keys, types, ranges and contradictions, each with its line, none twice."""
+    """Unknown keys, types, ranges and contradictions, each with its line, none twice."""
     text = """\
 fault_injection = "yes"
 [cel]
 [cell]
-name = shop
+name = 1
 ff = 3
 witnesses = 7
 durability = "synch"
@@ -149,7 +149,7 @@ storage = ["/a", "/a"]
     assert errors_of(tmp_path, text) == [
         (1, "fault_injection"),
         (2, "cel"),
-        (4, ""),
+        (4, "cell.name"),
         (5, "cell.ff"),
         (6, "cell.witnesses"),
         (7, "cell.durability"),
@@ -164,6 +164,11 @@ storage = ["/a", "/a"]
     ]
 
 
+def test_the_first_syntax_error_is_the_only_finding(tmp_path: Path) -> None:
+    (finding,) = findings_of(tmp_path, "[cel]\nname = shop\nf = one\n")
+    assert finding.render("spare.toml") == "spare.toml:2: error: not TOML: Invalid value, at column 8"
+
+
 @pytest.mark.parametrize(
     ("text", "suggestion"),
     [
@@ -174,17 +179,8 @@ storage = ["/a", "/a"]
         ("[cell]\ndurability = 'synch'\n", "did you mean `sync`?"),
         ("[cell]\nf = '2'\n", "write 2 without quotes"),
         ("fault_injection = 'true'\n", "write true without quotes"),
-        ("fault_injection = True\n", "write true"),
-        ("[cell]\nname = shop\n", 'a string needs quotes: "shop"'),
         ("[service]\ncommand = 'x'\n", 'write ["x"]'),
         ("[server]\nid = 0\n", "write [[server]] with double brackets"),
-        ("[server]\n[server]\n", "a section may appear only once, unless every occurrence has double brackets"),
-        ("[cell]\nf = 1\nf = 2\n", "the key appears twice"),
-        (
-            "[service]\ncommand = ['a',\n[cell]\n",
-            "the list that begins here lacks its closing `]` or a comma",
-        ),
-        ("[cell]\nname = 'x\nf = 1\n", "the closing quote is missing"),
         ("cell = 3\n", "write [cell] on a line of its own"),
     ],
 )

@@ -61,7 +61,6 @@ def test_a_warning_about_another_key_names_the_limit(tmp_path: Path) -> None:
 def test_hints_name_the_key(tmp_path: Path) -> None:
     assert only_finding(write(tmp_path, "max_protocol_versio = 2")).suggestion == "did you mean `max_protocol_version`?"
     assert only_finding(write(tmp_path, "", "max_protocol_version = 2")).suggestion == "it belongs in [cell]"
-    assert only_finding(write(tmp_path, "max_protocol_version = 02")).suggestion.startswith("write a plain number")
 
 
 def test_every_section_and_field_has_a_docstring() -> None:

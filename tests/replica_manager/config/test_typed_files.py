@@ -35,9 +35,6 @@ FORMATS: dict[str, tuple[str, Callable[[Path], Any]]] = {
 }
 SAVED: dict[str, Callable[[str], bytes]] = {
     "BOM": lambda text: text.encode("utf-8-sig"),
-    "UTF-16": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "UTF-16 without a mark": lambda text: text.encode("utf-16-be"),
-    "UTF-32": lambda text: text.encode("utf-32"),
     "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
     "CR": lambda text: text.replace("\n", "\r").encode(),
 }
@@ -81,6 +78,29 @@ def test_a_character_that_cannot_be_read_is_named(tmp_path: Path, kind: str, cau
     assert " more)" not in str(raised.value)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("kind", [*FORMATS, "secret"])
+def test_another_encoding_is_refused_with_the_name_of_the_file(tmp_path: Path, kind: str, encoding: str) -> None:
+    text, read = FORMATS.get(kind, ("sesame\n", lambda path: read_secret(path.parent, path.name)))
+    path = file_of(kind, tmp_path)
+    path.write_text(text, encoding)
+    with pytest.raises((ConfigError, RecipeInvalid), match=rf"{path.name}.* is not UTF-8"):
+        read(path)
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["key = hunter2", 'key = "hunter2', "key = 'hunter2", 'key = "a" hunter2', r'key = "\hunter2"', "hunter2"],
+)
+@pytest.mark.parametrize("kind", FORMATS)
+def test_a_syntax_error_does_not_quote_its_line(tmp_path: Path, kind: str, line: str) -> None:
+    path = file_of(kind, tmp_path)
+    path.write_text(f"# A comment.\n{line}")
+    with pytest.raises((ConfigError, RecipeInvalid), match=r"\.toml:2: .* column \d+") as raised:
+        FORMATS[kind][1](path)
+    assert "unter2" not in f"{raised.value} {getattr(raised.value, 'hint', '')}"
+
+
 @pytest.mark.parametrize("saved", SAVED)
 def test_a_secret_is_read_however_it_was_saved(tmp_path: Path, saved: str) -> None:
     (tmp_path / "password").write_bytes(SAVED[saved]("sésame\n"))
@@ -92,24 +112,13 @@ def test_a_secret_is_read_however_it_was_saved(tmp_path: Path, saved: str) -> No
     [
         ("alarm", "command = \"python3 -m x 'a b'\"", 'write ["python3", "-m", "x", "a b"]'),
         ("alarm", 'command = ["python3 -m x"]', 'write ["python3", "-m", "x"]'),
-        ("alarm", "command = python3 -m x", 'write ["python3", "-m", "x"]'),
         ("alarm", 'command = "a | b"', "write a list with one string for each argument; no shell interprets it"),
-        ("alarm", 'command = ["a" "b"]', "separate the elements with commas"),
         ("http", 'trusted_proxies = "::1, ::2"', 'write a list with one string for each element: ["a", "b"]'),
-        ("http", "forwarded_headers = yes", "write true"),
         ("http", 'forwarded_headers = "off"', "write false"),
         ("http", "forwarded_headers = 1", "write true"),
-        ("limits", "request_bytes_max = 10MB", "write a plain number, without a unit, separators or leading zeros"),
         ("limits", 'request_bytes_max = "10"', ""),
-        ("limits", "request_bytes_max = many", ""),
-        ("limits", "connections_max: 5", "write `key = value`, with an equals sign"),
-        ("limits", "; comment", "a comment begins with #"),
         ("hypervisor", 'cpu_weight_background = "0.5"', "write 0.5 without quotes"),
-        ("hypervisor", "uri = qemu:///system  # stock", 'a string needs quotes: "qemu:///system"'),
-        ("hypervisor", 'uri = "grüße\u00a0', "the closing quote is missing"),
-        ("hypervisor", 'uri = "a\x07b"', ""),
         ("hypervisor", 'driver = "lxc\u00a0"', "the value contains the character no-break space (U+00A0)"),
-        ("hypervisor", r'image_dir = "C:\Users"', "write each backslash twice, or put the text in single quotes"),
         ("timeouts", "boot_ms = 5\nboot_s = 5", ""),
     ],
 )

@@ -111,7 +111,7 @@ def test_a_mistake_is_reported_once_with_its_line(tmp_path: Path, text: str, lin
 
 
 def test_all_mistakes_are_reported_at_once(tmp_path: Path) -> None:
-    text = 'name = "Shop"\nmemory_mib = big\nstate = ["var"]\n[php]\nroot = "/a"\ndeny = ["["]\nini = 3\n'
+    text = 'name = "Shop"\nmemory_mib = 1.5\nstate = ["var"]\n[php]\nroot = "/a"\ndeny = ["["]\nini = 3\n'
     with pytest.raises(ConfigError) as raised:
         load_description(written(tmp_path, text))
     assert [finding.line for finding in raised.value.findings] == [1, 2, 3, 6, 7]

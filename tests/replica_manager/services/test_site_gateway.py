@@ -98,11 +98,17 @@ def test_the_certificate_is_valid_at_any_agreed_time_and_its_authority_has_no_ke
         certificate_for(["a.test", "b.test"], tmp_path)
 
 
-@pytest.mark.parametrize(("line_end", "encoding"), [("\r\n", "utf-16"), ("\r", "latin-1"), (" \n", "utf-8-sig")])
+@pytest.mark.parametrize(("line_end", "encoding"), [("\r\n", "utf-8"), ("\r", "utf-8"), (" \n", "utf-8-sig")])
 def test_a_ca_file_means_the_same_however_it_was_saved(tmp_path: Path, line_end: str, encoding: str) -> None:
     authority = authority_of(certificate_for(["a.test"], tmp_path).read_text())
     (tmp_path / "ca.pem").write_bytes(f"Zürich CA\n{authority}".replace("\n", line_end).encode(encoding))
     assert read_authorities(tmp_path / "ca.pem") == authority
+
+
+def test_a_ca_file_in_another_encoding_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "ca.pem").write_text(authority_of(certificate_for(["a.test"], tmp_path).read_text()), "utf-16")
+    with pytest.raises(RecipeInvalid, match=r"ca\.pem is not UTF-8"):
+        read_authorities(tmp_path / "ca.pem")
 
 
 def test_the_settings_can_be_moved_as_one_private_file(tmp_path: Path) -> None:

@@ -98,6 +98,15 @@ def test_a_link_does_not_hide_what_is_shared(cell: Cell, linked: str) -> None:
     assert disk.exists()
 
 
+@pytest.mark.parametrize("mistake", [b"f = one\n", b"# Gr\xfc\xdfe\n"], ids=["syntax", "encoding"])
+def test_an_original_whose_file_cannot_be_read_is_still_protected(cell: Cell, mistake: bytes) -> None:
+    site, disk = served(cell, FILE + STORAGE.format(cell.directory))
+    copied(cell, site)
+    (site / "spare.toml").write_bytes(mistake + (site / "spare.toml").read_bytes())
+    assert_refused(cell, f"both use the storage directory {disk.parent}")
+    assert disk.exists()
+
+
 def test_a_copy_cannot_take_over_the_standby(cell: Cell) -> None:
     site, _ = served(cell, FILE)
     write_pair(Pair("0" * 64, "proc", "far", "../far/spare.toml", "following"), cell.config, None)
