@@ -1,11 +1,10 @@
-"""Standard streams that cope with closed descriptors, broken pipes, full disks and limited encodings.
+"""Standard streams that cope with closed descriptors, broken pipes and full disks.
 
 They escape what could control a terminal, whichever command prints it and wherever the text comes from.
 
 They also know when a command has last written, so that one mechanism keeps every command from being silent for long.
 """
 
-import codecs
 import contextlib
 import io
 import os
@@ -22,9 +21,6 @@ SILENCE_S_MAX = 12.0
 """A command that has written nothing for this long says that it is still working."""
 _CONTROL = re.compile(r"(\x1b\[[0-9;]*m|\A\r|\r\n)|[\0-\x08\x0b-\x1f\x7f-\x9f\udc80-\udc9f]")
 """Group 1 is what commands use themselves: a colour, or the return with which a progress line begins."""
-_ERRORS = "spare-transliterate"
-_PLAIN = {"…": "...", "→": "->", "←": "<-", "≤": "<=", "≥": ">=", "µ": "u", "·": "-", "±": "+-", "─": "-"}
-_PLAIN |= {"\N{MULTIPLICATION SIGN}": "x", "\N{EN DASH}": "-", "\N{EM DASH}": "-"}
 
 
 class OutputFailed(OSError):
@@ -139,7 +135,6 @@ def prepare_streams() -> None:
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
-    codecs.register_error(_ERRORS, _transliterate)
     sys.stdin = sys.stdin or open(0, closefd=False)  # noqa: SIM115  (open until the process ends)
     sys.stdout, sys.stderr = _stream(1, sys.stdout), _stream(2, sys.stderr)
 
@@ -153,12 +148,4 @@ def _stream(descriptor: int, former: TextIO | None) -> TextIO:
     raw = _Descriptor(descriptor, "w", closefd=False)
     is_prompt = descriptor == 2 or raw.isatty() or bool(getattr(former, "write_through", False))
     kind = _EscapingStream if descriptor == 2 or raw.isatty() else io.TextIOWrapper
-    return kind(io.BufferedWriter(raw), former.encoding if former else "utf-8", _ERRORS, None, is_prompt)
-
-
-def _transliterate(error: UnicodeError) -> tuple[str | bytes, int]:
-    assert isinstance(error, UnicodeEncodeError)
-    character = error.object[error.start]
-    if "\udc80" <= character <= "\udcff":  # an undecodable byte of a file name
-        return bytes([ord(character) - 0xDC00]), error.start + 1
-    return _PLAIN.get(character) or character.encode("unicode_escape").decode(), error.start + 1
+    return kind(io.BufferedWriter(raw), former.encoding if former else "utf-8", "backslashreplace", None, is_prompt)

@@ -35,7 +35,7 @@ EXPECTED = {
     "closed pipe": ("status", 4, ""),
     "closed pipe for both outputs": ("status", 4, ""),
     "closed streams": ("cell check", 0, "1 warning"),
-    "Latin-1 terminal": ("state show given→", 1, "given->"),
+    "Latin-1 terminal": ("state show given→", 1, "given\\u2192"),
     "ASCII terminal": ("cell check", 0, "1 warning"),
 }
 """For each situation a command that meets it, with its exit code and words of its message."""
