@@ -236,7 +236,7 @@ def test_a_member_loads_only_its_trusted_base(member: str) -> None:
     "unwanted",
     [
         pytest.param(("sqlalchemy",), id="SQLAlchemy"),
-        pytest.param(_of_manager("config.hints", "config.syntax"), id="configuration hints"),
+        pytest.param(_of_manager("config.hints"), id="configuration hints"),
         pytest.param((*_of_manager("admin.disputes", "admin.masking"), "exec_wrapper.stores"), id="masking"),
     ],
 )

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from images.errors import RecipeInvalid
+from images.typed_text import NotText, decode_text
 
 _ELEMENT: Final = re.compile(r"\*\*/?|\[(?:\\.|[^\]\\])+\]|\\?.")
 _WILDCARDS: Final = {"**/": "(?:.*/)?", "**": "(?:.*/)?", "*": "[^/]*", "?": "[^/]"}
@@ -35,10 +36,14 @@ class IgnoreFile:
         """Read `file`. Without one, nothing is ignored.
 
         Raises:
-            RecipeInvalid: a pattern is malformed.
+            RecipeInvalid: it is not text, or a pattern is malformed.
         """
         self._rules: list[_Rule] = []
-        for line in file.read_text("utf-8-sig", "replace").split("\n") if file else ():
+        try:
+            text = decode_text(file.read_bytes()) if file else ""
+        except NotText as error:
+            raise RecipeInvalid(f"{file} {error}.", error.hint) from error
+        for line in text.split("\n"):
             if line.strip() and not line.startswith("#"):
                 try:
                     self._rules.insert(0, _rule(line.strip()))

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from images.containers.dockerfile import Context
+from images.containers.ignore_file import IgnoreFile
 from images.errors import RecipeInvalid
 from images.services.schema import Container
 
@@ -60,3 +61,10 @@ def test_an_ignored_file_is_not_there(tmp_path: Path, patterns: str, ignored: se
 def test_a_malformed_pattern_is_refused(tmp_path: Path, pattern: str) -> None:
     with pytest.raises(RecipeInvalid, match="malformed pattern"):
         copied(tmp_path, pattern)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_a_file_in_another_encoding_is_refused_instead_of_ignoring_nothing(tmp_path: Path, encoding: str) -> None:
+    (file := tmp_path / ".dockerignore").write_text(".env\n", encoding)
+    with pytest.raises(RecipeInvalid, match=r"\.dockerignore is not UTF-8"):
+        IgnoreFile(file)

@@ -86,3 +86,10 @@ def test_only_what_the_guest_needs_is_installed() -> None:
     assert [len(read_lock(lock_of({"integrity": "sha512-a", **entry}))) for entry in entries] == [0, 0, 0, 1]
     with pytest.raises(BuildFailed, match="not below node_modules"):
         read_lock(lock_of({}, "node_modules/../../etc"))
+
+
+def test_a_lock_file_must_be_utf8() -> None:
+    text = lock_of({"integrity": "sha512-a"}).decode()
+    assert len(read_lock(text.encode("utf-8-sig"))) == 1
+    with pytest.raises(BuildFailed, match="is not UTF-8"):
+        read_lock(text.encode("utf-16"))

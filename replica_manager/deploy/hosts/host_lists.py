@@ -6,16 +6,21 @@ Nothing else names such a host once the cell file has dropped it. So each list h
 from collections.abc import Sequence
 from pathlib import Path
 
+from images.typed_text import NotText, decode_text
 from replica_manager.config.key_files import MADE
+from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
 
 def read_hosts(file: Path) -> list[Host]:
-    """Return the hosts in `file`, or else in its copy. Raises `OSError`."""
+    """Return the hosts in `file`, or else in its copy. Raises `OSError` or `DeployError`."""
     for path in (file, _copy_of(file)):
         if path.exists():
-            return [Host.parse(line) for line in path.read_text().split()]
+            try:
+                return [Host.parse(line) for line in decode_text(path.read_bytes()).split()]
+            except NotText as error:
+                raise DeployError(f"{path} {error}", error.hint) from error
     return []
 
 

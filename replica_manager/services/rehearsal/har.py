@@ -16,7 +16,7 @@ from urllib.parse import quote, urlencode, urlsplit
 import msgspec
 
 from images.input_limits import load_json, read_limited
-from images.typed_text import decode_text
+from images.typed_text import NotText, decode_text
 from replica_manager.services.errors import ServiceError
 from replica_manager.services.rehearsal.browser import Browser
 
@@ -85,6 +85,8 @@ def read_har(path: Path) -> list[Entry]:
     try:
         entries = load_json(decode_text(read_limited(path, _FILE_BYTES_MAX)).encode(), _Archive).log.entries
         entries = [entry for entry in entries if urlsplit(entry.request.url).scheme in ("http", "https")]
+    except NotText as error:
+        raise ServiceError(f"{path} {error}.", error.hint) from error
     except (msgspec.DecodeError, ValueError) as error:
         raise ServiceError(f"{path} is not a HAR file: {error}", _HINT) from error
     if not entries:
