@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
-from benchmarks.chaos.accounts import Load
 from benchmarks.chaos.auction_tokens import DATA_SET, Marker
+from benchmarks.chaos.load import Load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
 from images.fault_orders import FaultOrder, http_form, http_read

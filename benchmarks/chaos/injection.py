@@ -9,11 +9,11 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from benchmarks.chaos.accounts import Load
 from benchmarks.chaos.cell_under_test import CellUnderTest
 from benchmarks.chaos.disk_faults import fill
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.fault_kinds import KINDS, Mechanism
+from benchmarks.chaos.load import Load
 from benchmarks.chaos.schedule import FaultPart, Target
 from benchmarks.harness.environment import now_us
 from images.fault_orders import FaultKind as OrderedKind

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.chaos.accounts import Load
+from benchmarks.chaos.load import Load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
 from benchmarks.linearizability.recorded import HistoryWriter

@@ -1,9 +1,10 @@
-"""Runs a schedule: starts the cell and the load, injects the faults, checks all writes, and writes the report."""
+"""Runs a schedule: starts its cell, injects the faults of each step, and reads the writes from the disks."""
 
 import hashlib
 import itertools
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.chaos.accounts import Accounts, Load
 from benchmarks.chaos.cell_under_test import FAULTY_VARIANT, ROUNDING, CellUnderTest, cell_text, rounding_servers
 from benchmarks.chaos.databases import count_key_value
 from benchmarks.chaos.event_tail import EventTail
@@ -19,16 +19,16 @@ from benchmarks.chaos.evidence import observe, wrong_convictions
 from benchmarks.chaos.fault_kinds import KINDS, Mechanism
 from benchmarks.chaos.injection import Injected, Injector
 from benchmarks.chaos.key_value_load import KeyValueLoad, KeyValueSettings
+from benchmarks.chaos.load import Load
+from benchmarks.chaos.runner import REPORT_FILE, Run, reported, require_passed
 from benchmarks.chaos.schedule import Schedule, StepPart
-from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
+from benchmarks.chaos.verdict import fault_lines, report_of
 from benchmarks.harness.cell import build_image, report_checkpoint
-from benchmarks.harness.environment import UNKNOWN, commit, environment
+from benchmarks.harness.environment import UNKNOWN, commit
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.harness.report import Report, can_plot, pyplot, save_figure, write_report
+from benchmarks.harness.report import Report, can_plot, pyplot, save_figure
 from benchmarks.harness.run_directory import alone_in, replace_cell
-from benchmarks.linearizability.checker import check
-from benchmarks.linearizability.model import KeyValueModel
-from benchmarks.linearizability.recorded import read_history
+from benchmarks.linearizability.model import Operation
 from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.member_addresses import framed_address
@@ -45,13 +45,7 @@ PROGRESS_INTERVAL_S = 10.0
 CHECKPOINT_S = 600.0
 DURABLE_S = 120.0
 CHECKPOINT_TRIES = 5
-STOP_S, INTERRUPTED_S = 30.0, 0.5
-"""How long to wait for the load to stop: at the normal end, and after an error or Ctrl-C."""
 STEPS_SKIPPED = "the remaining steps were skipped, because the cell might not tolerate more faults"
-
-
-class ChaosFailed(Exception):
-    """Raised when a check of the run has failed. The report lists the problems."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,11 +60,6 @@ class ChaosSettings:
     skips_passed: bool = False
     """Whether to return the existing report if this schedule has already passed with the same code."""
 
-    @property
-    def report_file(self) -> Path:
-        """The path of the report."""
-        return self.directory / "report.json"
-
 
 def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
     """Run a schedule; write and return the report.
@@ -80,32 +69,30 @@ def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
         DirectoryInUse: another run is using this directory.
         ControlError, ImageError, NetworkError: the cell cannot be started; nothing is left behind.
     """
-    with alone_in(settings.directory):
-        if settings.skips_passed and (passed := passed_report(settings.report_file, settings.schedule, commit())):
+    directory = settings.directory
+    with alone_in(directory):
+        if settings.skips_passed and (passed := passed_report(directory / REPORT_FILE, settings.schedule, commit())):
             report("this schedule has already passed with the same code; skipping the run")
             return passed
         _build_images(settings, report)
-        if settings.report_file.exists():
-            # If this run ends without a report, the old one must not be mistaken for its result.
-            settings.report_file.replace(settings.report_file.with_suffix(".former.json"))
-        return _conclude(settings, _run(settings, report))
+        document = reported(directory, lambda: _run(settings, report), fault_lines)
+        if settings.plot if settings.plot is not None else can_plot():
+            draw(document, directory / "throughput.png")
+    require_passed(directory, document)
+    return document
 
 
 def _run(settings: ChaosSettings, report: Report) -> dict[str, Any]:
-    head = environment()
     config = replace_cell(settings.directory, cell_text(settings.schedule, settings.images), report)
     cell = CellUnderTest(settings.schedule, config)
     try:
         cell.down(report, purge=True)
         cell.up(report)
         cell.keep_one_rounding(report)
-        document = head | _Run(settings, cell, report).execute()
+        return _Run(settings, cell, report).execute()
     finally:
         report("removing the cell")
         cell.down(report, purge=True)
-    document["load_average_after"] = environment()["load_average"]
-    document["commit_after"] = commit()
-    return document
 
 
 def _build_images(settings: ChaosSettings, report: Report) -> None:
@@ -116,31 +103,17 @@ def _build_images(settings: ChaosSettings, report: Report) -> None:
         build_image(ROUNDING, settings.images, report)
 
 
-def _conclude(settings: ChaosSettings, document: dict[str, Any]) -> dict[str, Any]:
-    document["summary"] = "\n".join(summary_lines(document)) + "\n"
-    path = settings.report_file
-    write_report(settings.directory, document)
-    if settings.plot if settings.plot is not None else can_plot():
-        draw(document, settings.directory / "throughput.png")
-    if document["problems"]:
-        raise ChaosFailed(f"{document['summary']}\nreport: {path}\nthe run failed: {'; '.join(document['problems'])}")
-    return document
-
-
-class _Run:
-    """One run of a schedule on a cell that is already serving."""
+class _Run(Run):
+    """One run of a schedule."""
 
     def __init__(self, settings: ChaosSettings, cell: CellUnderTest, report: Report) -> None:
         self._settings = settings
         self._schedule = settings.schedule
         self._cell = cell
-        self._report = report
-        self._tail = EventTail(cell.paths, cell.servers, settings.directory / "runner-events.jsonl")
-        self._load = self._make_load()
+        tail = EventTail(cell.paths, cell.servers, settings.directory / "runner-events.jsonl")
+        super().__init__(settings.directory, self._make_load(), tail, 2 * len(cell.servers), report)
         self._injector = Injector(cell, self._load, self._tail)
         self._injected: list[tuple[int, Injected]] = []
-        self._abort_reasons: list[str] = []
-        self._ended: list[str] = []
         self._restored_since_s = 0.0
 
     def _make_load(self) -> Load:
@@ -161,30 +134,8 @@ class _Run:
         )
         return KeyValueLoad(settings)
 
-    def execute(self) -> dict[str, Any]:
-        """Run the schedule and return the report."""
-        began_s = time.monotonic()
-        timeout_s = INTERRUPTED_S
-        try:
-            self._load.start()
-            self._run_steps()
-            time.sleep(0 if self._abort_reasons else self._schedule.settle_s)
-            self._undo_all()
-            self._report("waiting for the last requests")
-            self._load.become_quiet()
-            document = self._settle()
-            timeout_s = STOP_S
-        finally:
-            self._undo_all()
-            self._load.stop(timeout_s)
-        document["throughput_rps"] = self._load.tally.per_second
-        document["schedule"] = self._schedule.name
-        document["schedule_digest"] = schedule_digest(self._schedule)
-        document["seed"] = self._schedule.seed
-        document["duration_s"] = round(time.monotonic() - began_s, 1)
-        self._tail.write(self._settings.directory / "events.jsonl")
-        self._tail.close()
-        return document
+    def _clean_up(self, timeout_s: float) -> None:
+        self._undo_all()
 
     def _undo_all(self) -> None:
         for _, injected in self._injected:
@@ -192,18 +143,21 @@ class _Run:
 
     # -- steps -------------------------------------------------------------------------------------------------
 
-    def _run_steps(self) -> None:
+    def _take_steps(self) -> None:
         for number, step in enumerate(self._schedule.step, 1):
             names = ", ".join(f"{fault.kind} on {fault.target}" for fault in step.fault)
             left_s = sum(later.lead_s + later.redundancy_s for later in self._schedule.step[number - 1 :])
-            head = f"step {number} of {len(self._schedule.step)}"
+            self._place = head = f"step {number} of {len(self._schedule.step)}"
             self._report(f"{head}: {names} (at most {left_s / 60:.0f} min left)")
             time.sleep(step.lead_s)
             self._load.require_running()
             problem = self._take_step(number, step)
             if problem:
-                self._abort_reasons.append(f"{head}: {problem}; {STEPS_SKIPPED}")
-                return
+                self._outcome.errors.append(f"{head}: {problem}; {STEPS_SKIPPED}")
+                break
+        else:
+            time.sleep(self._schedule.settle_s)
+        self._undo_all()
 
     def _take_step(self, number: int, step: StepPart) -> str:
         """Run one step. Return the reason why the run cannot continue, or an empty string."""
@@ -258,7 +212,7 @@ class _Run:
             if self._cell.has_exited_unexpectedly(server) and server not in may_end:
                 self._tail.record("server_ended", server=f"s{server}")
                 self._report(f"  s{server} exited unexpectedly; see {self._cell.paths.log('server', server)}")
-                self._ended.append(f"server {server} exited unexpectedly")
+                self._outcome.errors.append(f"server {server} exited unexpectedly")
 
     def _has_shown(self, faults: Sequence[Injected]) -> bool:
         """Return whether an event proves each fault. If a passive replica has yet to misbehave, send a write."""
@@ -270,7 +224,7 @@ class _Run:
             try:
                 self._load.write_once()
             except LoadFailed as error:
-                self._ended.append(str(error))
+                self._outcome.errors.append(str(error))
         return not unseen
 
     def _effect(self, injected: Injected) -> Any:
@@ -317,41 +271,32 @@ class _Run:
 
     # -- final checks ------------------------------------------------------------------------------------------
 
-    def _settle(self) -> dict[str, Any]:
-        """Compare the states, power the cell off, count the writes on its disks, and return the report."""
-        digests: Mapping[str, str] = {}
-        accounts: Accounts | None = None
+    def _inspect(self) -> None:
+        """Compare the states, power the cell off, and count the writes on its disks."""
         try:
             point = self._checkpoint()
-            digests = point.digests
+            self._outcome.state_digests = point.digests
             self._wait_until_durable(point.point)
             self._cell.power_off()
-            self._report(f"reading the disks of {len(digests)} domains")
-            accounts = self._load.ledger.settle(self._count(sorted(digests)))
+            self._report(f"reading the disks of {len(point.digests)} domains")
+            self._outcome.accounts = self._load.ledger.audit(self._count(sorted(point.digests)))
         except (ControlError, LoadFailed, OSError, AssertionError) as error:
-            self._abort_reasons.append(f"the databases could not be compared: {error}")
-        self._tail.read()
-        is_linearizable, words = self._check_history()
-        tally = self._load.tally
+            self._outcome.errors.append(f"the databases could not be compared: {error}")
+
+    def _document(self, history: Sequence[Operation]) -> dict[str, Any]:
         faulty = {
             name
             for _, fault in self._injected
             for name in (fault.target.name, *fault.to_be_replaced)
             if KINDS[fault.part.kind].is_lie
         }
-        outcome = Outcome(
-            requests=tally.requests,
-            failures=tally.failures,
-            accounts=accounts,
-            wrong_convictions=wrong_convictions(self._tail.events, faulty),
-            state_digests=digests,
-            domains_wanted=2 * len(self._cell.servers),
-            linearizable=is_linearizable,
-            linearizability=words,
-            run_errors=[*self._abort_reasons, *self._ended],
-            unordered_reads=self._cell.unordered_reads,
-        )
-        return report_of([self._row(number, fault) for number, fault in self._injected], outcome)
+        rows = [self._row(number, fault) for number, fault in self._injected]
+        return report_of(rows, wrong_convictions(self._tail.events, faulty), self._outcome) | {
+            "unordered_reads": self._cell.unordered_reads,
+            "schedule": self._schedule.name,
+            "schedule_digest": schedule_digest(self._schedule),
+            "seed": self._schedule.seed,
+        }
 
     def _checkpoint(self) -> Checkpoint:
         """Compare the states of all domains. Retry, because another checkpoint or a repair may be in progress."""
@@ -376,17 +321,13 @@ class _Run:
         if not wait_for(is_durable, DURABLE_S, 0.05):
             raise ControlError(f"not all domains have synced their state up to position {point} to disk")
 
-    def _count(self, domains: Sequence[str]) -> Mapping[str, Mapping[str, int]]:
+    def _count(self, domains: Sequence[str]) -> Mapping[str, Counter[str]]:
         if self._schedule.cell.service == "rubis":
-            return count_auction(self._cell.config, domains)
+            # The other rows are those of the data set.
+            sent = self._load.ledger.statuses
+            counted = count_auction(self._cell.config, domains)
+            return {domain: Counter({token: counts[token] for token in sent}) for domain, counts in counted.items()}
         return count_key_value(self._cell.config, domains)
-
-    def _check_history(self) -> tuple[bool | None, str]:
-        if not isinstance(self._load, KeyValueLoad):
-            return None, "not recorded"
-        self._report("checking that the recorded history is linearizable")
-        verdict = check(read_history(self._load.settings.history), KeyValueModel())
-        return verdict.is_proven, verdict.explain()
 
     def _row(self, number: int, injected: Injected) -> dict[str, Any]:
         effect, tally = self._effect(injected), self._load.tally

@@ -5,6 +5,7 @@ import json
 import time
 from collections import defaultdict
 
+from benchmarks.harness.ledger import Ledger
 from tests.outside.shop_cell import ShopCell
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import NO_REPLY
@@ -59,10 +60,15 @@ def require_consistent_books(cell: ShopCell, customers: Customers) -> None:
         assert (rows[item]["state"], rows[item]["charge"]) in (("paid", charge["id"]), ("pending", None))
         assert not says_not_executed(customers.orders[item]), (item, customers.orders[item])
     assert {item for item, row in rows.items() if row["state"] == "paid"} <= charged.keys()
+    ledger = Ledger()
     for item, reply in (customers.orders | customers.carts).items():
+        ledger.sent(item)
         if reply[0] == 200:
-            assert json.loads(reply[1]).items() <= rows[item].items(), (item, reply)
-        assert not (says_not_executed(reply) and item in rows), (item, reply)
+            ledger.acknowledged(item)
+            assert json.loads(reply[1]).items() <= rows.get(item, {}).items(), (item, reply)
+        elif says_not_executed(reply):
+            ledger.refused(item)
+    ledger.require_stored(rows.keys() & ledger.statuses.keys())  # The other rows are those of other customers.
 
 
 def require_receipts(cell: ShopCell) -> None:

@@ -9,9 +9,10 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Literal
 
+from benchmarks.harness.ledger import Ledger
 from replica_manager.admin.commands import Checkpoint
 from tests.power_loss.cell import BOOT_S, PowerCell
-from tests.power_loss.tokens import Judgement, Ledger, judge
+from tests.power_loss.tokens import stored_tokens
 from tests.power_loss.users import Users, read_everything, repeat_open
 
 Moment = Literal["load", "twice", "repair", "rejoin", "absent", "reading", "shutdown", "full-disk"]
@@ -212,7 +213,7 @@ class PowerLoss:
         self._cell.among_clients(
             partial(repeat_open, self._cell.client_addresses[present : present + 1], users, BOOT_S)
         )
-        self._require_right(self._judge(present))
+        self._require_right(present)
         self._cell.start_members([("server", absent)])
         self._cell.wait_for_states(lambda states: set(states) == {"serving"}, BOOT_S)
         return round(again_s, 2)
@@ -222,21 +223,20 @@ class PowerLoss:
     def _examine(self, row: Round, users: Users) -> None:
         repeat = partial(repeat_open, self._cell.client_addresses, users, BOOT_S)
         row.repeated = self._cell.among_clients(repeat)
-        judgement = self._judge(0)
-        row.lost, row.doubled, row.foreign = map(len, (judgement.lost, judgement.doubled, judgement.foreign))
+        accounts = self.ledger.audit({"cell": self._stored(0)})
+        row.lost, row.doubled, row.foreign = map(len, (accounts.lost, accounts.doubled, accounts.foreign))
         checkpoint: Checkpoint = self._cell.checkpoint()
         row.states_equal, row.domains = checkpoint.is_equal, len(checkpoint.digests)
         if row.domains < 2 * len(self._cell.config.server):
             row.failure = f"{row.domains} domains gave their state: redundancy is not restored"
 
-    def _judge(self, server: int) -> Judgement:
-        return judge(
-            self.ledger, self._cell.among_clients(partial(read_everything, self._cell.client_addresses[server], BOOT_S))
-        )
+    def _stored(self, server: int) -> list[tuple[bytes, bytes]]:
+        address = self._cell.client_addresses[server]
+        return stored_tokens(self._cell.among_clients(partial(read_everything, address, BOOT_S)))
 
-    def _require_right(self, judgement: Judgement) -> None:
-        if not judgement.is_right:
-            raise RuntimeError(f"while a server was away: {judgement}")
+    def _require_right(self, server: int) -> None:
+        if problems := list(self.ledger.audit({"cell": self._stored(server)}).problems()):
+            raise RuntimeError(f"while a server was away: {problems}")
 
 
 def moment_of(number: int) -> Moment:

@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from benchmarks.harness.ledger import Ledger
 from exec_wrapper.examples.key_value_commands import OK, decode_fields, encode_get, encode_scan
 from replica_manager.client.framed_client import CellUnavailable, ConnectionLost, FramedClient
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
-from tests.power_loss.tokens import Ledger, Token
+from tests.power_loss.tokens import Token
 
 PAUSE_S = 0.02
 """Before a request that the cell could not take is sent again."""
@@ -121,14 +122,14 @@ class Users:
         return token + 1
 
     async def _append(self, connection: FramedClient, client: ClientId, number: int, token: Token) -> None:
-        self.ledger.send(token)
+        self.ledger.sent(token.stored)
         try:
             outcome, reply = await _ask(connection, client, number, token.request)
         except ConnectionLost, asyncio.CancelledError:
             self.open_requests.append(OpenRequest(client, number, token))
             raise
         if outcome in EXECUTED and (outcome is Outcome.REPLY_LOST or reply[:1] == OK):
-            self.ledger.acknowledge(token)
+            self.ledger.acknowledged(token.stored)
             self.acknowledged += 1
         elif not (outcome is Outcome.SKIPPED and self.may_be_skipped):
             self.failures.append(f"{token}: {outcome.name} {reply[:40]!r}")
@@ -168,7 +169,7 @@ def repeat_open(addresses: Sequence[Address], users: Users, limit_s: float) -> d
             outcome, reply = await _ask_any(connections, request)
             said[outcome.name] = said.get(outcome.name, 0) + 1
             if outcome in EXECUTED:
-                users.ledger.acknowledge(request.token)
+                users.ledger.acknowledged(request.token.stored)
             elif not (outcome is Outcome.SKIPPED and users.may_be_skipped):
                 users.failures.append(f"{request.token} repeated: {outcome.name} {reply[:40]!r}")
         for connection in connections:

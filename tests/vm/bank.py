@@ -10,6 +10,7 @@ from pathlib import Path
 
 import psycopg
 
+from benchmarks.harness.ledger import Ledger
 from benchmarks.sql.client import OWNER, Endpoint
 from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
@@ -58,7 +59,7 @@ class Bank:
             front.sql(FEW_ROWS)
         self._rows = {"branches": scale or 1, "tellers": 10 * (scale or 1), "accounts": 100_000 * scale or 100}
         self._directory, self._runs = directory, 0
-        self._acknowledged: Counter[tuple[int, int]] = Counter()
+        self._ledger = Ledger()
         (directory / "script.sql").write_text(SCRIPT)
 
     @contextmanager
@@ -78,10 +79,17 @@ class Bank:
         finally:
             pgbench.kill()
             pgbench.wait()
+        commits = Counter()
         for line in (self._directory / f"commits-{run}.{pgbench.pid}").read_text().splitlines():
             client, _, latency_us, *_ = line.split()
             assert latency_us.isdigit(), f"a transaction has failed: {line}"
-            self._acknowledged[run, int(client)] += 1
+            commits[int(client)] += 1
+        assert len(commits) == CLIENTS, "a client has never committed"
+        for client, count in commits.items():
+            for number in range(1, count + 1):
+                self._ledger.sent((run, client, number))
+                self._ledger.acknowledged((run, client, number))
+            self._ledger.sent((run, client, count + 1))  # in flight when the proxy ended
 
     def wait_for_commits(self, front: Endpoint, more: int = 5 * CLIENTS) -> None:
         """Meanwhile, the branches must have the right balances, and no client of the latest run may have failed."""
@@ -103,14 +111,8 @@ class Bank:
             found = front.sql(f"SELECT ({WRONG_BALANCES.format(table)}), count(*) FROM pgbench_{table}")
             assert found == f"0|{rows}", table
         lines = front.sql("SELECT filler FROM pgbench_history").splitlines()
-        stored = Counter(tuple(map(int, line.split())) for line in lines)
-        assert len(self._acknowledged) == CLIENTS * self._runs, "a client has never committed"
-        acknowledged = {(*client, 1 + at) for client, count in self._acknowledged.items() for at in range(count)}
-        in_flight = {(*client, 1 + count) for client, count in self._acknowledged.items()}
-        assert not acknowledged - stored.keys(), "lost"
-        assert not stored.keys() - acknowledged - in_flight, "never sent"
-        assert not [identity for identity, count in stored.items() if count > 1], "applied twice"
-        print(f"{len(acknowledged)} commits were acknowledged, and {len(stored)} are in the history")
+        self._ledger.require_stored(tuple(map(int, line.split())) for line in lines)
+        print(f"{len(lines)} commits are in the history")
 
 
 class Dump:

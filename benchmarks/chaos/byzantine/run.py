@@ -1,4 +1,4 @@
-"""Starts the cell and the load, injects the faults in turn, checks the outcome, and writes the report."""
+"""Starts a cell whose servers lie on command, injects the faults in turn, and reads the writes through the cell."""
 
 import asyncio
 import time
@@ -10,25 +10,21 @@ from typing import Any
 
 from benchmarks.chaos.byzantine.cell import BYSTANDER, LyingCell, cell_text
 from benchmarks.chaos.byzantine.faults import FAULTS, POWER_CUT, Scene, faults_of
-from benchmarks.chaos.byzantine.verdict import Findings, Step, report_of, summary_lines
+from benchmarks.chaos.byzantine.verdict import Step, fault_lines, report_of
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.key_value_load import JOURNAL, KeyValueLoad, KeyValueSettings, tokens_in
-from benchmarks.chaos.run import INTERRUPTED_S, STOP_S, ChaosFailed
-from benchmarks.harness.environment import environment
+from benchmarks.chaos.runner import Run, reported, require_passed
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
-from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
-from benchmarks.linearizability.checker import check
-from benchmarks.linearizability.model import KeyValueModel
-from benchmarks.linearizability.recorded import read_history
+from benchmarks.linearizability.model import Operation
 from exec_wrapper.examples.key_value_commands import SCAN_ENTRIES_MAX, decode_reply, encode_echo, encode_scan
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.byzantine.client_messages import READ_BYTES_MAX
 from replica_manager.client.voting_client import VotingClient
 from replica_manager.config.schema import Config
-from replica_manager.deploy.machine.cell import NotInTime, ignore, wait_until
-from replica_manager.protocol.control_errors import ControlError
+from replica_manager.deploy.machine.cell import ignore, wait_until
 from replica_manager.protocol.modes import PASSIVE_SERVER_MODES, TPM_MODES
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.status import Status
@@ -59,22 +55,18 @@ def run_byzantine_chaos(settings: ByzantineChaosSettings, report: Report) -> dic
         DirectoryInUse: another run is using this directory.
         ControlError: the cell cannot be started; nothing is left behind.
     """
-    directory, path = settings.directory, settings.directory / "report.json"
-    with alone_in(directory):
-        if path.exists():
-            path.replace(path.with_suffix(".former.json"))
-        head, began_s = environment(), time.monotonic()
-        count = 3 if settings.mode in TPM_MODES else 4
-        text = cell_text(settings.mode, directory, has_disks=POWER_CUT in settings.faults, servers=count)
-        report(f"starting {count} servers with mode = {settings.mode}")
-        with LyingCell(replace_cell(directory, text, report)).running(ignore) as cell:
-            document = head | _Run(settings, cell, report).execute()
-        document |= {"mode": settings.mode, "seed": settings.seed, "duration_s": round(time.monotonic() - began_s, 1)}
-        document["summary"] = "\n".join(summary_lines(document)) + "\n"
-        write_report(directory, document)
-    if document["problems"]:
-        raise ChaosFailed(f"{document['summary']}\nreport: {path}\nthe run failed: {'; '.join(document['problems'])}")
+    with alone_in(settings.directory):
+        document = reported(settings.directory, lambda: _run(settings, report), fault_lines)
+    require_passed(settings.directory, document)
     return document
+
+
+def _run(settings: ByzantineChaosSettings, report: Report) -> dict[str, Any]:
+    count = 3 if settings.mode in TPM_MODES else 4
+    text = cell_text(settings.mode, settings.directory, has_disks=POWER_CUT in settings.faults, servers=count)
+    report(f"starting {count} servers with mode = {settings.mode}")
+    with LyingCell(replace_cell(settings.directory, text, report)).running(ignore) as cell:
+        return _Run(settings, cell, report).execute()
 
 
 class _Bystander:
@@ -108,43 +100,32 @@ class _Bystander:
             start = fields[-2] + b"\0"
 
 
-class _Run:
-    """One run on a cell that is already serving."""
+class _Run(Run):
+    """One run of the faults."""
 
     def __init__(self, settings: ByzantineChaosSettings, cell: LyingCell, report: Report) -> None:
-        self._settings, self._cell, self._report = settings, cell, report
-        self._history = settings.directory / "history.jsonl"
-        load = KeyValueSettings(cell.client_addresses, "", CLIENTS, PAUSE_S, settings.seed, self._history)
-        self._load, self._bystander = KeyValueLoad(load), _Bystander(cell.config)
-        self._tail = EventTail(cell.paths, cell.servers, settings.directory / "runner-events.jsonl")
-        self._findings = Findings(len(cell.servers))
+        directory = settings.directory
+        load = KeyValueSettings(cell.client_addresses, "", CLIENTS, PAUSE_S, settings.seed, directory / "history.jsonl")
+        tail = EventTail(cell.paths, cell.servers, directory / "runner-events.jsonl")
+        super().__init__(directory, KeyValueLoad(load), tail, len(cell.servers), report)
+        self._settings = settings
+        self._cell = cell
+        self._bystander = _Bystander(cell.config)
+        self._steps: list[Step] = []
 
-    def execute(self) -> dict[str, Any]:
-        """Run all faults and return the report."""
-        findings, timeout_s, place = self._findings, INTERRUPTED_S, "at the start"
-        try:
-            self._load.start()
-            self._bystander.thread.start()
-            for name in self._settings.faults:
-                place = name
-                self._take_step(name)
-            place = "at the end"
-            self._settle()
-            timeout_s = STOP_S
-        except (NotInTime, ControlError, LoadFailed, OSError, LookupError) as error:
-            findings.errors.append(f"{place}: {error}")
-        finally:
-            self._load.stop(timeout_s)
-            self._bystander.thread.stop(timeout_s)
-            self._keep_logs()
-        self._report("checking that the recorded history is linearizable")
-        operations = read_history(self._history)
-        return report_of(findings, self._load.tally, operations, check(operations, KeyValueModel()))
+    def _take_steps(self) -> None:
+        self._bystander.thread.start()
+        for name in self._settings.faults:
+            self._place = name
+            self._take_step(name)
 
-    def _keep_logs(self) -> None:
-        self._tail.read()
-        self._tail.write(self._settings.directory / "events.jsonl")
-        self._tail.close()
+    def _document(self, history: Sequence[Operation]) -> dict[str, Any]:
+        settings = self._settings
+        return report_of(self._steps, history, self._outcome) | {"mode": settings.mode, "seed": settings.seed}
+
+    def _clean_up(self, timeout_s: float) -> None:
+        """Stop the second client, and keep the members' logs."""
+        self._bystander.thread.stop(timeout_s)
         for record in self._cell.records():
             (self._settings.directory / record.log_path.name).write_bytes(record.log_path.read_bytes())
 
@@ -162,7 +143,7 @@ class _Run:
         self._wait(self._is_calm, "all servers serve, in rebft with one of them passive")
         scene, failures = Scene(self._cell, self._tail, is_on_leader=fault.is_on_leader), tally.failures.copy()
         step = Step(name, "all" if name == POWER_CUT else f"s{scene.target}", time.monotonic_ns())
-        self._findings.steps.append(step)
+        self._steps.append(step)
         self._report(f"{name} ({step.target})")
         for evidence in fault.inject(scene):
             try:
@@ -206,14 +187,13 @@ class _Run:
 
         self._wait(has_caught_up, "all servers catch up")
 
-    def _settle(self) -> None:
-        """Stop the clients, count their writes and compare the servers' states.
+    def _inspect(self) -> None:
+        """Count the writes, and compare the servers' states.
 
         The writes are read once, through the cell. If the states are equal, they are those of every server.
         """
         self._report("comparing the servers' states, and counting the writes")
-        self._load.become_quiet()
         self._bystander.thread.become_quiet(LIMIT_S)
         tokens = self._bystander.thread.call(self._bystander.read_tokens())
-        self._findings.accounts = self._load.ledger.settle({"cell": tokens})
-        self._findings.digests = take_checkpoint(self._cell.config, LIMIT_S).digests
+        self._outcome.accounts = self._load.ledger.audit({"cell": tokens})
+        self._outcome.state_digests = take_checkpoint(self._cell.config, LIMIT_S).digests

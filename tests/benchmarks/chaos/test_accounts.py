@@ -1,18 +1,25 @@
 """Every acknowledged write is in every database once, tokens tell writes apart, and the verdict names each problem."""
 
+from collections import Counter
 from dataclasses import replace
 from typing import Any
 from urllib.parse import parse_qs
 
 import pytest
 
-from benchmarks.chaos.accounts import Ledger, Tally
 from benchmarks.chaos.auction_load import own_write
 from benchmarks.chaos.auction_tokens import Marker, comment_token, item_token
 from benchmarks.chaos.key_value_load import JOURNAL, tokens_in
-from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
+from benchmarks.chaos.load import Tally
+from benchmarks.chaos.outcome import Outcome, result_lines
+from benchmarks.chaos.verdict import report_of
+from benchmarks.harness.ledger import Ledger
+from benchmarks.linearizability.checker import check
+from benchmarks.linearizability.model import KeyValueModel, Operation
+from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get
 from rubis_adapter.client_emulator.requests import SERVLETS, HttpRequest
 
+PHANTOM_READ = Operation("0", encode_get(b"k"), 0, 1, OK + encode_field(b"never written"))
 FAULT = {
     "step": 1,
     "kind": "hang",
@@ -36,9 +43,9 @@ def ledger() -> Ledger:
 
 def good() -> Outcome:
     """Return what a run without problems found."""
-    accounts = ledger().settle({"s0.g1": {"acknowledged": 1}, "s1.g1": {"acknowledged": 1, "open": 1}})
+    accounts = ledger().audit({"s0.g1": {"acknowledged": 1}, "s1.g1": {"acknowledged": 1, "open": 1}})
     digests = {"s0.g1": "aa", "s1.g1": "aa"}
-    return Outcome(9, {}, accounts, [], digests, 2, True, "linearizable", [])
+    return Outcome(Tally(0, replies=9), 2, accounts, digests)
 
 
 def test_an_undecided_write_may_be_there_or_not() -> None:
@@ -49,10 +56,26 @@ def test_an_undecided_write_may_be_there_or_not() -> None:
 
 
 def test_lost_doubled_and_revived_writes_are_found_in_each_database_by_itself() -> None:
-    accounts = ledger().settle({"s0.g1": {"acknowledged": 2, "refused": 1}, "s1.g1": {"open": 2}})
+    accounts = ledger().audit({"s0.g1": {"acknowledged": 2, "refused": 1}, "s1.g1": {"open": 2}})
     assert accounts.lost == ["s1.g1: acknowledged"]
     assert accounts.doubled == ["s0.g1: acknowledged", "s1.g1: open"]
     assert accounts.revived == ["s0.g1: refused"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "words"),
+    [
+        ([], "lost"),
+        (["acknowledged", "acknowledged"], "twice"),
+        (["acknowledged", "open", "open"], "twice"),
+        (["acknowledged", "refused"], "refused"),
+        (["acknowledged", "other"], "never sent"),
+    ],
+)
+def test_a_wrong_store_fails_the_load_that_requires_its_writes(stored: list[str], words: str) -> None:
+    ledger().require_stored(["acknowledged"])
+    with pytest.raises(AssertionError, match=words):
+        ledger().require_stored(stored)
 
 
 def test_a_token_is_used_once() -> None:
@@ -62,16 +85,16 @@ def test_a_token_is_used_once() -> None:
 
 
 def test_a_run_without_problems_has_none() -> None:
-    document = report_of([FAULT], good())
+    document = report_of([FAULT], [], good())
     assert document["problems"] == []
     assert (document["lost_writes"], document["doubled_writes"], document["state_digests_equal"]) == (0, 0, True)
-    lines = summary_lines(document)
-    assert (len(lines), lines[-1]) == (10, "All checks passed.")
+    lines = result_lines(document)
+    assert (len(lines), lines[-1]) == (6, "All checks passed.")
     assert "  writes     1 acknowledged, 0 lost, 0 executed twice" in lines
 
 
 def test_the_summary_of_a_failed_run_ends_with_its_problems() -> None:
-    lines = summary_lines(report_of([FAULT], replace(good(), accounts=None)))
+    lines = result_lines(report_of([FAULT], [], replace(good(), accounts=None)))
     assert "  writes     NOT CHECKED" in lines
     assert lines[-1] == "PROBLEM: the databases could not be read"
 
@@ -79,32 +102,37 @@ def test_the_summary_of_a_failed_run_ends_with_its_problems() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"requests": 0}, "sent no requests"),
-        ({"failures": {"undecided": 2}}, "2 requests failed"),
+        ({"tally": Tally(0)}, "sent no requests"),
+        ({"tally": Tally(0, failures=Counter(undecided=2))}, "2 requests failed"),
         ({"accounts": None}, "could not be read"),
-        ({"accounts": ledger().settle({"s0.g1": {}})}, "1 acknowledged writes were lost"),
-        ({"accounts": ledger().settle({"s0.g1": {"acknowledged": 2}})}, "1 writes were executed twice"),
-        ({"accounts": ledger().settle({"s0.g1": {"acknowledged": 1, "refused": 1}})}, "refused writes were executed"),
-        ({"accounts": Ledger().settle({})}, "no write was acknowledged"),
-        ({"wrong_convictions": [{"domain": "s0.g7"}]}, "correct domains were declared faulty: s0.g7"),
+        ({"accounts": ledger().audit({"s0.g1": {}})}, "1 acknowledged writes were lost"),
+        ({"accounts": ledger().audit({"s0.g1": {"acknowledged": 2}})}, "1 writes were executed twice"),
+        ({"accounts": ledger().audit({"s0.g1": {"acknowledged": 1, "refused": 1}})}, "refused writes were executed"),
+        ({"accounts": ledger().audit({"s0.g1": ["acknowledged", "other"]})}, "1 stored writes were never sent"),
+        ({"accounts": Ledger().audit({})}, "no write was acknowledged"),
         ({"state_digests": {"s0.g1": "aa", "s1.g1": "bb"}}, "differ"),
         ({"domains_wanted": 4}, "2 of 4 domains"),
-        ({"linearizable": False}, "not proven linearizable"),
-        ({"run_errors": ["step 2: no"]}, "step 2: no"),
+        ({"linearizability": check([PHANTOM_READ], KeyValueModel())}, "not proven linearizable"),
+        ({"errors": ["step 2: no"]}, "step 2: no"),
     ],
 )
 def test_every_violation_is_a_problem(change: dict[str, Any], words: str) -> None:
-    problems = report_of([FAULT], replace(good(), **change))["problems"]
+    problems = report_of([FAULT], [], replace(good(), **change))["problems"]
     assert [problem for problem in problems if words in problem]
 
 
+def test_a_wrong_conviction_fails_the_run() -> None:
+    problems = report_of([FAULT], [{"domain": "s0.g7"}], good())["problems"]
+    assert problems == ["correct domains were declared faulty: s0.g7"]
+
+
 def test_a_fault_without_evidence_fails_the_run() -> None:
-    problems = report_of([{**FAULT, "evidence": []}], good())["problems"]
+    problems = report_of([{**FAULT, "evidence": []}], [], good())["problems"]
     assert problems == ["no event shows that hang on s0.g1 took effect"]
 
 
 def test_a_fault_after_which_redundancy_did_not_come_back_fails_the_run() -> None:
-    problems = report_of([{**FAULT, "redundancy_restored_s": None}], good())["problems"]
+    problems = report_of([{**FAULT, "redundancy_restored_s": None}], [], good())["problems"]
     assert problems == ["redundancy was not restored after hang on s0.g1"]
 
 

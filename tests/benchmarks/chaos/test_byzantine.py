@@ -8,11 +8,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.chaos.accounts import Accounts, Tally
 from benchmarks.chaos.byzantine.faults import FAULTS
 from benchmarks.chaos.byzantine.lying_server import FORGED_REPLY
-from benchmarks.chaos.byzantine.verdict import Findings, Step, report_of, summary_lines
+from benchmarks.chaos.byzantine.verdict import Step, report_of
+from benchmarks.chaos.load import Tally
+from benchmarks.chaos.outcome import Outcome, result_lines
 from benchmarks.commands.chaos import chaos as command
+from benchmarks.harness.ledger import Accounts
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel, Operation
 from exec_wrapper.examples.key_value_commands import NOT_FOUND, encode_get
@@ -88,17 +90,17 @@ def report(reply: bytes = NOT_FOUND, step: dict[str, Any] | None = None, **found
     """Return the report of a run with one fault from 10 ms to 50 ms. It has passed, unless an argument changes that."""
     steps = [Step(**{"kind": "flood", "target": "s1", "began_ns": 10 * MS, "ended_ns": 50 * MS} | (step or {}))]
     steps[0].evidence = steps[0].evidence or {"messages": 1}
-    good = {"accounts": Accounts(5, 0, [], [], []), "digests": {f"s{server}.g1": "aa" for server in range(4)}}
+    good = {"accounts": Accounts(5, 0, [], [], []), "state_digests": {f"s{server}.g1": "aa" for server in range(4)}}
     times = ((0, 9), (20, 27), (60, 99))
     history = [Operation("0", encode_get(b"k"), sent * MS, replied * MS, reply) for sent, replied in times]
     tally = Tally(0, failures=steps[0].failures, replies=3)
-    return report_of(Findings(4, steps, **good | found), tally, history, check(history, KeyValueModel()))
+    return report_of(steps, history, Outcome(tally, 4, linearizability=check(history, KeyValueModel()), **good | found))
 
 
 def test_a_good_run_has_no_problem_and_gives_the_longest_wait_during_each_fault() -> None:
     document = report(step={"kind": "power-cut", "failures": Counter(reply_lost=2)})
     assert (document["problems"], document["faults"][0]["longest_wait_ms"]) == ([], 7)
-    assert summary_lines(document | {"mode": "pbft"})[-1] == "All checks passed."
+    assert result_lines(document)[-1] == "All checks passed."
 
 
 @pytest.mark.parametrize(
@@ -108,9 +110,9 @@ def test_a_good_run_has_no_problem_and_gives_the_longest_wait_during_each_fault(
         ({"accounts": Accounts(5, 0, ["1.1"], [], [])}, "1 acknowledged writes were lost"),
         ({"accounts": Accounts(5, 0, [], ["1.1"], [])}, "1 writes were executed twice"),
         ({"accounts": Accounts(5, 0, [], [], ["1.1"])}, "1 refused writes were executed"),
-        ({"accounts": None}, "no acknowledged write was checked"),
-        ({"digests": {"a": "1", "b": "1", "c": "1"}}, "not all 4 servers"),
-        ({"digests": {"a": "1", "b": "1", "c": "1", "d": "2"}}, "not all 4 servers"),
+        ({"accounts": None}, "could not be read"),
+        ({"state_digests": {"a": "1", "b": "1", "c": "1"}}, "only 3 of 4"),
+        ({"state_digests": {"a": "1", "b": "1", "c": "1", "d": "2"}}, "differ"),
         ({"step": {"evidence": {"sent": 3, "noticed": 0}}}, "nothing shows that flood took effect"),
         ({"step": {"ended_ns": None}}, "not every server caught up"),
         ({"step": {"wrongly_accused": ["s2"]}}, "correct servers were accused"),

@@ -1,75 +1,13 @@
-"""The bookkeeping of a chaos run's load, which is pure, and the base class of that load.
-
-`Tally` counts replies and failures. `Ledger` tracks writes: each carries a unique token, and at the end every
-acknowledged token must be in every database exactly once.
-"""
+"""The base class of a chaos run's load, and its counts of replies and failures."""
 
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum
 
+from benchmarks.harness.ledger import Ledger
 from benchmarks.harness.load.thread import LoadThread
 from images.fault_orders import FaultOrder
-
-
-class WriteStatus(Enum):
-    """The outcome of a write, as reported to its client."""
-
-    OPEN = "no reply, or an inconclusive one: it may have been executed"
-    ACKNOWLEDGED = "executed"
-    REFUSED = "certainly not executed"
-
-
-@dataclass(frozen=True, slots=True)
-class Accounts:
-    """The writes in the databases, compared with the outcomes that clients received."""
-
-    acknowledged: int
-    undecided: int
-    lost: list[str]
-    """Acknowledged writes that are missing, as `domain: token`."""
-    doubled: list[str]
-    """Writes that are in a database more than once."""
-    revived: list[str]
-    """Writes that are in a database although the client was told that they were not executed."""
-
-
-@dataclass(slots=True)
-class Ledger:
-    """The outcome of each write, by token."""
-
-    statuses: dict[str, WriteStatus] = field(default_factory=dict)
-
-    def sent(self, token: str) -> None:
-        """Record a write before it is sent for the first time."""
-        assert token not in self.statuses, f"the token {token} is used twice"
-        self.statuses[token] = WriteStatus.OPEN
-
-    def acknowledged(self, token: str) -> None:
-        """Record that the client has received the reply."""
-        self.statuses[token] = WriteStatus.ACKNOWLEDGED
-
-    def refused(self, token: str) -> None:
-        """Record that the cell reported the write as not executed."""
-        self.statuses[token] = WriteStatus.REFUSED
-
-    def settle(self, databases: Mapping[str, Mapping[str, int]]) -> Accounts:
-        """Compare the outcomes with `databases`, which holds the count of each token by domain."""
-        statuses = list(self.statuses.values())
-        accounts = Accounts(statuses.count(WriteStatus.ACKNOWLEDGED), statuses.count(WriteStatus.OPEN), [], [], [])
-        for domain, counts in sorted(databases.items()):
-            for token, status in self.statuses.items():
-                count, name = counts.get(token, 0), f"{domain}: {token}"
-                if count == 0 and status is WriteStatus.ACKNOWLEDGED:
-                    accounts.lost.append(name)
-                if count > 1:
-                    accounts.doubled.append(name)
-                if count > 0 and status is WriteStatus.REFUSED:
-                    accounts.revived.append(name)
-        return accounts
 
 
 @dataclass(slots=True)
@@ -109,7 +47,7 @@ class Load(ABC):
 
     def __init__(self, thread: LoadThread, quiet_timeout_s: float) -> None:
         self.tally = Tally(time.monotonic())
-        self.ledger = Ledger()
+        self.ledger = Ledger[str]()
         self._thread = thread
         self._quiet_timeout_s = quiet_timeout_s
 
