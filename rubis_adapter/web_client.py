@@ -4,7 +4,6 @@ Both connections must be read in one loop. Otherwise an update larger than the s
 application, which would then never send the reply that the adapter is waiting for.
 """
 
-import re
 import selectors
 import socket
 import time
@@ -13,16 +12,12 @@ from typing import Final
 
 from rubis_adapter.canonical_reply import WebReply
 from rubis_adapter.errors import ServiceFailed
+from rubis_adapter.reply_reader import MalformedReply, Reply, ReplyReader
 from rubis_adapter.update_manager.channel import UpdateReceiver
 
-HEAD_BYTES_MAX: Final = 32 * 1024
-BODY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The size limit for a reply. A frame of the wrapper protocol holds 16 MiB."""
 IDLE_SECONDS_MAX: Final = 1000
 """A connection idle for longer is replaced, because the web server might close it without reading the next request."""
 _READ_BYTES: Final = 262144
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.1 ([1-5][0-9]{2})( .*)?")
-_LENGTH: Final = re.compile(r"[0-9]{1,9}")
 
 
 class WebClient:
@@ -44,7 +39,8 @@ class WebClient:
         self._receiver = receiver
         self._timeout_seconds = timeout_seconds
         self._connection: socket.socket | None = None
-        self._buffer = b""
+        self._reader = ReplyReader()
+        self._unread = b""
         self._used_at = time.monotonic()
 
     def exchange(self, request: bytes) -> WebReply:
@@ -59,13 +55,15 @@ class WebClient:
             connection.sendall(request)
             while (reply := self._read_reply()) is None:
                 self._wait(deadline, "a reply from the web server")
-        except OSError as error:
+        except (OSError, MalformedReply) as error:
             self.close()
             raise ServiceFailed(f"the connection to the web server at {self._path} failed: {error}") from error
         except ServiceFailed:
             self.close()
             raise
-        return reply
+        if reply.closes:
+            self.close()
+        return WebReply(reply.status, reply.headers, reply.body)
 
     def await_update(self, sequence: int) -> bytes:
         """Wait for the update that the application has announced for a request. Raises `ServiceFailed`."""
@@ -81,7 +79,8 @@ class WebClient:
             self._selector.unregister(self._connection)
             self._connection.close()
             self._connection = None
-        self._buffer = b""
+        self._reader = ReplyReader()
+        self._unread = b""
 
     def _connected(self) -> socket.socket:
         """Return an open connection. An idle one that the server has closed, or may soon close, is replaced."""
@@ -110,29 +109,11 @@ class WebClient:
             if self._receiver is not None and key.data is self._receiver:
                 self._receiver.receive(key.fileobj)
             elif data := key.fileobj.recv(_READ_BYTES):
-                self._buffer += data
+                self._unread += data
             else:
                 self.close()
 
-    def _read_reply(self) -> WebReply | None:
-        """Take one reply from the buffer; return None if it is incomplete."""
-        head, separator, rest = self._buffer.partition(b"\r\n\r\n")
-        if not separator:
-            if len(self._buffer) > HEAD_BYTES_MAX:
-                raise ServiceFailed("the headers of the web server's reply are too long")
-            return None
-        lines = head.split(b"\r\n")
-        match = _STATUS_LINE.fullmatch(lines[0])
-        if match is None:
-            raise ServiceFailed(f"the web server sent an invalid status line: {lines[0][:100]!r}")
-        pairs = (line.decode("latin-1").partition(":") for line in lines[1:])
-        headers = {name.strip().lower(): value.strip() for name, _, value in pairs}
-        length = headers.get("content-length", "")
-        if not _LENGTH.fullmatch(length) or int(length) > BODY_BYTES_MAX:
-            raise ServiceFailed(f"the web server's reply has an invalid or excessive Content-Length: {length!r}")
-        if len(rest) < int(length):
-            return None
-        self._buffer = rest[int(length) :]
-        if headers.get("connection", "").lower() == "close":
-            self.close()
-        return WebReply(int(match[1]), headers, rest[: int(length)])
+    def _read_reply(self) -> Reply | None:
+        data = self._unread
+        self._unread = b""
+        return self._reader.feed(data)

@@ -21,11 +21,12 @@ from replica_manager.deploy.machine.loopback_ports import free_port
 from rubis_adapter.client_emulator.emulated_client import EmulatedClient
 from rubis_adapter.client_emulator.emulation import require_descriptors
 from rubis_adapter.client_emulator.http_client import Done, HttpClient
-from rubis_adapter.client_emulator.replies import FailedRequest, Reply, found_nothing
+from rubis_adapter.client_emulator.replies import FailedRequest, found_nothing
 from rubis_adapter.client_emulator.requests import SERVLETS, HttpRequest
 from rubis_adapter.client_emulator.statistics import SessionStatistics
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor
+from rubis_adapter.reply_reader import Reply
 
 PROXY_START_S = 30.0
 DEADLINE_S = 60.0

@@ -16,10 +16,11 @@ from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from images.catalog import Catalog
 from replica_manager.services.site import open_site
 lazy from benchmarks.harness.native_rubis import DATA_SET, START_TIME_US, native_rubis
-lazy from rubis_adapter.client_emulator.replies import ReplyReader, judge
+lazy from rubis_adapter.client_emulator.replies import judge
 lazy from rubis_adapter.client_emulator.transitions import load_mix
 lazy from rubis_adapter.client_emulator.visitor import Visitor
 lazy from rubis_adapter.population.data_sets import DATA_SETS
+lazy from rubis_adapter.reply_reader import ReplyReader
 lazy from rubis_adapter.tiers.service_processes import DatabaseKind
 
 RUBIS_REQUESTS = 500

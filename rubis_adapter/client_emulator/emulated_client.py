@@ -9,10 +9,11 @@ from urllib.parse import urljoin
 from rubis_adapter.client_emulator import pages
 from rubis_adapter.client_emulator.http_client import Done
 from rubis_adapter.client_emulator.interactions import Interaction
-from rubis_adapter.client_emulator.replies import FailedRequest, Failure, Reply, found_nothing, judge
+from rubis_adapter.client_emulator.replies import FailedRequest, Failure, found_nothing, judge
 from rubis_adapter.client_emulator.requests import ROOT, HttpRequest
 from rubis_adapter.client_emulator.statistics import SessionStatistics
 from rubis_adapter.client_emulator.visitor import Visitor
+from rubis_adapter.reply_reader import Reply
 
 RETRY_PAUSE_S: Final = 0.2
 """The minimum delay after a connection failure, so that clients without think time do not flood a dead server."""

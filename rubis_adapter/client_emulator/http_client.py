@@ -7,8 +7,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from rubis_adapter.client_emulator.replies import FailedRequest, Failure, MalformedReply, Reply, ReplyReader
+from rubis_adapter.client_emulator.replies import FailedRequest, Failure
 from rubis_adapter.client_emulator.requests import HttpRequest
+from rubis_adapter.reply_reader import MalformedReply, Reply, ReplyReader
 
 Done = Callable[[Reply | FailedRequest], None]
 """Called once with the result of a request."""

@@ -8,9 +8,10 @@ from random import Random
 from typing import Final
 
 from rubis_adapter.client_emulator.interactions import Interaction
-from rubis_adapter.client_emulator.replies import Reply, found_nothing
+from rubis_adapter.client_emulator.replies import found_nothing
 from rubis_adapter.client_emulator.requests import HttpRequest, RequestBuilder
 from rubis_adapter.client_emulator.transitions import SessionWalk, TransitionTable
+from rubis_adapter.reply_reader import Reply
 
 THINK_MEAN_S: Final = 7.0
 THINK_MAX_S: Final = 70.0

@@ -12,9 +12,10 @@ import pytest
 
 from rubis_adapter import web_client
 from rubis_adapter.errors import ServiceFailed
+from rubis_adapter.reply_reader import BODY_BYTES_MAX, HEAD_BYTES_MAX
 from rubis_adapter.update_manager.channel import UpdateReceiver, UpdateSender
 from rubis_adapter.update_manager.manager import UPDATE_BYTES_MAX
-from rubis_adapter.web_client import BODY_BYTES_MAX, HEAD_BYTES_MAX, WebClient
+from rubis_adapter.web_client import WebClient
 
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 PAGE = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\nX-Spare-Update: 1\r\n\r\npage"

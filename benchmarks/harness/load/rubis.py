@@ -24,12 +24,13 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.system import event_loop
 from rubis_adapter.client_emulator.emulation import require_descriptors, run_emulation
 from rubis_adapter.client_emulator.http_client import HttpClient
-from rubis_adapter.client_emulator.replies import FailedRequest, Reply, judge
+from rubis_adapter.client_emulator.replies import FailedRequest, judge
 from rubis_adapter.client_emulator.requests import HttpRequest
 from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor
 from rubis_adapter.population.data_sets import data_set as data_set_of
+from rubis_adapter.reply_reader import Reply
 
 TIMEOUT_S = DEFAULT_TIMEOUT_S + 5.0
 """How long to wait for the last replies."""

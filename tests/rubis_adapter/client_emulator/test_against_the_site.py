@@ -8,8 +8,9 @@ import pytest
 from rubis_adapter.client_emulator import EmulatorSettings, run_emulation
 from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.interactions import Interaction
-from rubis_adapter.client_emulator.replies import FailedRequest, Reply, found_nothing, judge
+from rubis_adapter.client_emulator.replies import FailedRequest, found_nothing, judge
 from rubis_adapter.client_emulator.requests import HttpRequest, RequestBuilder
+from rubis_adapter.reply_reader import Reply
 from tests.rubis_adapter.client_emulator.native_site import NativeSite
 
 pytestmark = [pytest.mark.db, pytest.mark.long]

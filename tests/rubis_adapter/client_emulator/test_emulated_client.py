@@ -9,11 +9,12 @@ import pytest
 from rubis_adapter.client_emulator.emulated_client import RETRY_PAUSE_S, EmulatedClient
 from rubis_adapter.client_emulator.http_client import Done
 from rubis_adapter.client_emulator.interactions import MODIFYING, STATIC, Interaction, page_mark
-from rubis_adapter.client_emulator.replies import FailedRequest, Failure, Reply
+from rubis_adapter.client_emulator.replies import FailedRequest, Failure
 from rubis_adapter.client_emulator.requests import STATIC_PATHS, HttpRequest
 from rubis_adapter.client_emulator.statistics import SessionStatistics
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import THINK_MAX_S, Visitor
+from rubis_adapter.reply_reader import Reply
 
 SESSION_S = 1_000_000.0
 EMPTY_PAGE = Reply(200, b" ".join({page_mark(interaction) for interaction in Interaction}), closes=False)

@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from rubis_adapter.client_emulator.http_client import HttpClient
-from rubis_adapter.client_emulator.replies import FailedRequest, Failure, Reply
+from rubis_adapter.client_emulator.replies import FailedRequest, Failure
 from rubis_adapter.client_emulator.requests import HttpRequest
+from rubis_adapter.reply_reader import Reply
 from tests.rubis_adapter.client_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
 
 pytestmark = pytest.mark.slow

@@ -5,16 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rubis_adapter.client_emulator.interactions import Interaction, page_mark
-from rubis_adapter.client_emulator.replies import (
-    BODY_BYTES_MAX,
-    HEAD_BYTES_MAX,
-    Failure,
-    MalformedReply,
-    Reply,
-    ReplyReader,
-    found_nothing,
-    judge,
-)
+from rubis_adapter.client_emulator.replies import Failure, found_nothing, judge
+from rubis_adapter.reply_reader import BODY_BYTES_MAX, HEAD_BYTES_MAX, MalformedReply, Reply, ReplyReader
 from tests.rubis_adapter.client_emulator.small_site import http
 
 
