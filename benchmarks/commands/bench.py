@@ -277,7 +277,7 @@ def recovery_command(directory: Path, images: Path, fresh: bool, output: str, **
         FreshMachineSettings(options["recipe"], options["rounds"]),
         RestartSettings(options["database_mib"], options["missed_writes"], options["restarts"], options["repair"]),
     )
-    document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
+    document = RecoveryBenchmark(settings, progress(), is_fresh=fresh).run()
     return _conclude(document, summary_lines(document), directory, output)
 
 

@@ -39,6 +39,8 @@ def measure_rounds[LoadT, SampleT](
     directory: Path,
     settings: object,
     report: Report,
+    *,
+    is_fresh: bool = False,
 ) -> list[tuple[LoadT, str, SampleT]]:
     """Return the load, system and sample of every turn after the warm-up.
 
@@ -50,6 +52,7 @@ def measure_rounds[LoadT, SampleT](
         settings: whatever else the samples depend on. Only a loop with the same `repr` of it is resumed, and only
             with the same commit, form of the server, Python, kernel and processors.
         report: is told if the loop resumes.
+        is_fresh: do not resume an interrupted loop.
 
     Raises:
         JournalDamaged: the journal of an interrupted loop cannot be read.
@@ -58,7 +61,7 @@ def measure_rounds[LoadT, SampleT](
     machine = [server_form(), platform.python_version(), platform.release(), sorted(os.sched_getaffinity(0))]
     header = {"commit": commit(), "machine": machine, "settings": repr(settings), "comparisons": repr(comparisons)}
     found: list[tuple[LoadT, str, SampleT]] = []
-    with Journal(directory / "rounds", header) as journal:
+    with Journal(directory / "rounds", header, is_fresh=is_fresh) as journal:
         if journal.samples:
             report(f"resuming: an interrupted run has measured {len(journal.samples)} of the comparisons")
         for index, ((number, load), group) in enumerate(comparisons):
@@ -70,10 +73,5 @@ def measure_rounds[LoadT, SampleT](
                     continue
                 journal.record(str(index), msgspec.to_builtins(samples))
             found += [(load, system, sample) for (_, _, system), sample in zip(group, samples, strict=True)]
-        forget_rounds(directory)
+        (directory / "rounds" / NAME).unlink()
     return found
-
-
-def forget_rounds(directory: Path) -> None:
-    """Delete the journal of an interrupted loop, so that the next one starts from the beginning."""
-    (directory / "rounds" / NAME).unlink(missing_ok=True)

@@ -32,7 +32,7 @@ class FreshMachineSettings:
 
 
 def measure_fresh_machine(
-    settings: FreshMachineSettings, directory: Path, images: Path, report: Report
+    settings: FreshMachineSettings, directory: Path, images: Path, report: Report, *, is_fresh: bool
 ) -> dict[str, Any]:
     """Return the seconds of each round, and the median of their ratios with its interval.
 
@@ -54,7 +54,9 @@ def measure_fresh_machine(
 
         # The warm-up saves a machine if there is none.
         turns = alternating(_WAYS, [image], settings.rounds)
-        samples = measure_rounds(turns, start_s, float, directory / "fresh-machine", settings, report)
+        samples = measure_rounds(
+            turns, start_s, float, directory / "fresh-machine", settings, report, is_fresh=is_fresh
+        )
     restored_s, booted_s = ([seconds for _, way, seconds in samples if way == wanted] for wanted in _WAYS)
     return {
         "image": image,

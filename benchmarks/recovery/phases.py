@@ -46,16 +46,6 @@ INCIDENTS = (
 """Events that are not part of a normal recovery. They can explain why it was slow, or why clients had to wait."""
 PHASES = ("boot", "refresh and take", "fill", "switch", "old one gone")
 """The phases in order; each starts when the previous one ends. The names are keys in the report."""
-STREAM = {
-    "take": ("recovery_ordered", "state_given"),
-    "vote": ("filling_began", "repair_state_agreed"),
-    "transfer": ("filling_began", "state_handed_over"),
-    "set": ("filling_began", "next_filled"),
-}
-"""The stages of the snapshot transfer. Each lasts from the first event of one kind to the last of another.
-
-The stages overlap: the first part is agreed on and loaded into the new domain while the donors still send later ones.
-"""
 ENDS = ("recovery_complete", "recovery_incomplete")
 
 
@@ -93,10 +83,6 @@ class RecoverySteps:
     """The number of parts of the agreed snapshot; 0 if no event reports it."""
     phases_s: dict[str, float]
     """The seconds of each of `PHASES`. A phase that no server finished is omitted."""
-    stream_s: dict[str, tuple[float, float]]
-    """The start and end of each stage in `STREAM`, in seconds after the snapshot position was ordered. A stage that no
-    server finished is omitted.
-    """
     servers: list[ServerSteps]
     incidents: list[str]
     """One line for each event in `INCIDENTS` since the recovery started."""
@@ -141,7 +127,6 @@ def steps_of(events: Iterable[Event], number: int) -> RecoverySteps:
         ended_us,
         max((event["data"]["parts"] for event in inside if event["kind"] == "repair_state_agreed"), default=0),
         _phases_s(began_us, own, ended_us),
-        _stream_s(inside),
         [moments.steps() for moments in own],
         [_incident(event, began_us) for event in ordered if event["kind"] in INCIDENTS and event["at_us"] >= began_us],
     )
@@ -243,17 +228,6 @@ def _phases_s(began_us: int, own: Sequence[_Moments], ended_us: int) -> dict[str
             found[phase] = seconds(at_us, max(at_us, end_us))
             at_us = max(at_us, end_us)
     return found
-
-
-def _stream_s(ordered: Sequence[Event]) -> dict[str, tuple[float, float]]:
-    point = next((event for event in ordered if event["kind"] == "recovery_ordered"), None)
-    if point is None:
-        return {}
-    # A concurrent repair or checkpoint has its own snapshot position. `next_filled` carries no position.
-    own = [event for event in ordered if event["data"].get("point") in (None, point["data"]["point"])]
-    first_s = {event["kind"]: seconds(point["at_us"], event["at_us"]) for event in reversed(own)}
-    last_s = {event["kind"]: seconds(point["at_us"], event["at_us"]) for event in own}
-    return {name: (first_s[begin], last_s[end]) for name, (begin, end) in STREAM.items() if {begin, end} <= set(last_s)}
 
 
 def _latest(moments: Iterable[int | None]) -> int | None:

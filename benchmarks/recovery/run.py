@@ -26,7 +26,7 @@ from benchmarks.harness.figure import VERDICTS
 from benchmarks.harness.live_recording import machine_cell, native_cell
 from benchmarks.harness.native_rubis import DATA_SET, native_rubis
 from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
-from benchmarks.harness.rounds import forget_rounds, measure_rounds
+from benchmarks.harness.rounds import measure_rounds
 from benchmarks.harness.run_directory import alone_in, databases_of, remove_cell
 from benchmarks.recovery import generated_store
 from benchmarks.recovery.fresh_machine import FreshMachineSettings, measure_fresh_machine
@@ -67,13 +67,15 @@ class RecoverySettings:
 class RecoveryBenchmark:
     """One run of the command. The report is written after every recovery, so an interruption loses no result."""
 
-    def __init__(self, settings: RecoverySettings, report: Report) -> None:
+    def __init__(self, settings: RecoverySettings, report: Report, *, is_fresh: bool) -> None:
+        """With `is_fresh`, an interrupted run is not resumed."""
+        self._is_fresh = is_fresh
         self._settings = settings
         self._report = report
         self.document: dict[str, Any] = {**environment(), "settings": plain_settings(settings)}
 
-    def run(self, *, is_fresh: bool = False) -> dict[str, Any]:
-        """Measure the parts; write and return the report. With `is_fresh`, an interrupted run is not resumed.
+    def run(self) -> dict[str, Any]:
+        """Measure the parts; write and return the report.
 
         Raises:
             ControlError, ImageError, NetworkError: a cell cannot be started; nothing is left behind.
@@ -86,12 +88,11 @@ class RecoveryBenchmark:
         with alone_in(directory):
             # Remove the cell of a killed run before its databases and configuration are replaced.
             remove_cell(directory, self._report)
-            if is_fresh:
-                forget_rounds(directory)
             turns = [(0, part, NAME) for part in settings.parts]
-            for part, _, found in measure_rounds(
-                turns, self._measure, dict[str, Any], directory, settings, self._report
-            ):
+            samples = measure_rounds(
+                turns, self._measure, dict[str, Any], directory, settings, self._report, is_fresh=self._is_fresh
+            )
+            for part, _, found in samples:
                 self.document[_key(part)] = found
             if can_plot(self._report):
                 self.document["plots"] = [str(file) for file in plot_report(self.document, directory)]
@@ -127,7 +128,9 @@ class RecoveryBenchmark:
 
     def _measure_fresh_machine(self) -> dict[str, Any]:
         settings = self._settings
-        return measure_fresh_machine(settings.fresh_machine, settings.directory, settings.images, self._report)
+        return measure_fresh_machine(
+            settings.fresh_machine, settings.directory, settings.images, self._report, is_fresh=self._is_fresh
+        )
 
     def _measure_restarts(self) -> dict[str, Any]:
         directory, settings, rows = self._settings.directory, self._settings.restarts, []

@@ -58,13 +58,6 @@ def test_phases_follow_each_other_and_add_up_to_the_recovery() -> None:
     assert (steps.duration_s, steps.kind, steps.is_complete) == (40.0, "lightweight", True)
 
 
-def test_taking_voting_transferring_and_setting_overlap() -> None:
-    """A snapshot for a concurrent checkpoint does not belong to the recovery."""
-    other = event(44, 0, "state_given", domain="s0.g2", point=9)
-    steps = steps_of([*whole_recovery(), other], 4)
-    assert steps.stream_s == {"take": (0.0, 1.9), "vote": (0.5, 3.0), "transfer": (0.5, 7.0), "set": (0.5, 8.0)}
-
-
 def test_the_parts_of_the_agreed_snapshot_are_reported() -> None:
     assert steps_of(whole_recovery(), 4).parts == 12
     silent = [one for one in whole_recovery() if one["kind"] != "repair_state_agreed"]
