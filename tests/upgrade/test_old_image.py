@@ -18,13 +18,14 @@ from images.overlay import PROJECT_ROOT
 from replica_manager.deploy.machine.cell import LocalCell, config_text, spare_command, write_config
 from replica_manager.services.site import open_site
 from replica_manager.system.release import release
-from tests.hosts.layers import RELEASED
 from tests.images.conftest import BUILDER
 from tests.upgrade.recordings import RECORDED
 from tests.upgrade.stored_services import PASSWORD, rows_of
 from tests.vm.vm_cell import cell_name
 
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*BUILDER, "psql", "xz", "git", "/usr/bin/python3")]
+
+COMMIT_OF_0_3_0 = "2e26e652"
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def build_with_release_0_3_0(tree: Path, catalog: Catalog) -> None:
     """Install that release as its users did, with Debian's Python and its own locks."""
     run = functools.partial(subprocess.run, check=True)
     run(["git", "clone", "--quiet", "--no-checkout", "--shared", PROJECT_ROOT, tree])
-    run(["git", "checkout", "--quiet", RELEASED["0.3.0"]], cwd=tree)
+    run(["git", "checkout", "--quiet", COMMIT_OF_0_3_0], cwd=tree)
     run(["/usr/bin/python3", "-m", "venv", "--without-pip", ".venv"], cwd=tree)
     python = tree / ".venv/bin/python"
     run([sys.executable, "-Im", "pip", f"--python={python}", "install", "-qr", "packaging/locks/run.txt"], cwd=tree)
