@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files, replace_member_key
 from replica_manager.config.loader import load
-from replica_manager.deploy.errors import HostUnreachable
+from replica_manager.deploy.errors import HostsFailed, HostUnreachable
 from replica_manager.deploy.hosts import former_hosts
 from replica_manager.deploy.hosts.cell_file import Host, move_member
 from replica_manager.deploy.hosts.new_cell import create_cell
@@ -26,6 +27,7 @@ class Desk:
         (self.file,) = create_cell(directory / name, "kv", "libvirt", [Host(host) for host in "abc"])
         self.keys, self.root, self.is_up = self.file.with_name("keys"), directory / "root", True
         self.there, self.lines, self.stopped = self.root / "var/lib/spare/shop/keys", [], []
+        self.states = {}
         self.there.mkdir(parents=True, exist_ok=True)
         ensure_keys(load(self.file), self.keys)
         monkeypatch.setattr(former_hosts, "run_former_host_tasks", self._run)
@@ -34,8 +36,16 @@ class Desk:
         if not self.is_up:
             raise HostUnreachable("no route", "", [host.name])
         module = load_module("spare_former_host")
-        module.run = lambda *words: self.stopped.append(words[-1])
-        module.disown(json.loads(json.dumps(layout).replace('"/', f'"{self.root}/')), [])
+        module.run = self._systemctl
+        module.unit_state = lambda unit: {"ActiveState": self.states.get(unit, "inactive")}
+        try:
+            module.disown(json.loads(json.dumps(layout).replace('"/', f'"{self.root}/')), [])
+        except module.Failure as failure:
+            raise HostsFailed(str(failure), "", [host.name]) from failure
+
+    def _systemctl(self, *words):
+        self.stopped.append(words[-1])
+        return subprocess.CompletedProcess(words, 1, "Failed to disable unit")  # also the answer for a missing unit
 
     def install(self, member):
         for file in host_files(self.keys, member):
@@ -69,6 +79,17 @@ def test_a_servers_host_is_tried_until_it_has_lost_the_authoritys_key(desk):
     assert (desk.clear(), desk.secrets()) == (True, set())
     assert {"spare-server@1.service", "spare-renew.timer"} <= set(desk.stopped)
     assert {mark.name for mark in desk.keys.glob("member-hosts/*")} == {"s0,a", "s1,d", "w0,c"}
+
+
+@pytest.mark.parametrize("state", ["active", "activating", "deactivating"])
+def test_a_member_that_does_not_stop_is_not_reported_as_cleared(desk, state):
+    desk.install(S1)
+    desk.move(S1)
+    desk.states["spare-server@1.service"] = state
+    assert (desk.clear(), desk.secrets()) == (False, {"server-1.key", "authority.key"})
+    assert f"spare-server@1.service is still {state}" in desk.lines[0]
+    desk.states["spare-server@1.service"] = "failed"
+    assert (desk.clear(), desk.secrets()) == (True, set())
 
 
 def test_a_lost_witness_needs_no_attention(desk):

@@ -5,8 +5,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from .spare_common import Failure
 from .spare_inspection import digest
-from .spare_system import done, run
+from .spare_system import done, run, unit_state
 
 
 def disown(layout: Any, _names: list[str]) -> dict[str, Any]:
@@ -16,12 +17,20 @@ def disown(layout: Any, _names: list[str]) -> dict[str, Any]:
         return done("")
     parts = [layout["member"], *([] if _has_any(layout["of_servers"]) else [layout["server"]])]
     for unit in (unit for part in parts for unit in part["units"]):
-        run("systemctl", "disable", "--now", unit)  # an older release lacks some of them
+        _stop(unit)
     found = [Path(secret) for part in parts for secret in part["secrets"] if os.path.exists(secret)]
     for path in found:
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     os.sync()
     return done(f"deleted {', '.join(map(str, found))}" if found else "")
+
+
+def _stop(unit: str) -> None:
+    """Stop and disable a unit, if the host has it. A process that still runs would keep its keys in memory."""
+    output = run("systemctl", "disable", "--now", unit).stdout.strip()
+    if (state := unit_state(unit)["ActiveState"]) not in ("inactive", "failed"):
+        cause = f"{unit} is still {state}, so no key was deleted"
+        raise Failure(f"{cause}: {output}" if output else cause, f"run `systemctl stop {unit}` there")
 
 
 def _has_any(digests: dict[str, str]) -> bool:
