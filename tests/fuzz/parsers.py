@@ -39,7 +39,6 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_file import read_state_file
 from replica_manager.server.control.event_stream import events_handler
-from replica_manager.server.control.health_http import read_request_line
 from replica_manager.server.domains.wrapper_session import WrapperLimits, WrapperSession
 from replica_manager.server.peers.errors import LinkRefused
 from replica_manager.server.peers.hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
@@ -266,11 +265,6 @@ def _control_line() -> Parse:
     return parse
 
 
-def parse_admin(data: bytes) -> None:
-    """The head of a scraper's request."""
-    read_request_line(data)
-
-
 def _session_openings() -> list[bytes]:
     return [Opening(signing_keys(line)).data for line in (b"key", b"key" + SEPARATOR + b"former")]
 
@@ -300,7 +294,6 @@ def make_parsers(stack: ExitStack) -> list[Parser]:
         Parser("wrapper-channel", corpus.from_wrapper_stream(), parse_wrapper_channel, (WireError,)),
         Parser("wrapper", corpus.to_wrapper_stream(), parse_in_the_wrapper, (WrapperError, ValueError)),
         Parser("control-lines", corpus.control_lines(), _control_line(), (GarbageRequest, RequestRefused)),
-        Parser("admin-requests", corpus.admin_requests(), parse_admin, ()),
         Parser("state-files", corpus.state_files(), parse_state_file, (StateFileError,)),
         Parser("postgres-startup", postgres.STARTUPS, postgres.parse_startup_packet, (SqlError,)),
         Parser("postgres-messages", postgres.STREAMS, postgres.parse_messages, (SqlError,)),

@@ -42,7 +42,6 @@ NAMES = [
     "wrapper-channel",
     "wrapper",
     "control-lines",
-    "admin-requests",
     "state-files",
     "postgres-startup",
     "postgres-messages",

@@ -1,25 +1,31 @@
 """Serves `/metrics` and `/healthz` on a member's admin address.
 
-A separate thread with its own event loop answers the requests. A scrape therefore never delays a vote, and if the
-replica manager's loop hangs, the health check reports that instead of hanging too.
+Separate threads answer the requests. A scrape therefore never delays a vote, and if the replica manager's loop hangs,
+the health check reports that instead of hanging too.
 
-Only the part of HTTP/1.1 that scrapers and load balancers need is supported: GET and HEAD, one request per connection.
+A connection carries one GET or HEAD. `http.server` limits neither the number of clients nor the time that one may take,
+so this module does.
 """
 
 import asyncio
 import contextlib
+import io
 import json
+import socket
+import socketserver
+import sys
 import threading
-from collections.abc import Callable
+import time
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from http.server import BaseHTTPRequestHandler
+from typing import Any, NamedTuple, override
 
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.health import SERVES
 from replica_manager.protocol.status import Status
 from replica_manager.server.control.metrics import Snapshot, new_registry, render
-from replica_manager.system.event_loop import Report, cancel_all, close_server
+from replica_manager.system.event_loop import Report
 from replica_manager.system.tcp import port_failure
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
@@ -29,7 +35,7 @@ READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 5.0
 SNAPSHOT_TIMEOUT_S = 2.0
 """If the replica manager's loop does not return its status within this time, the server counts as not serving."""
-SERVING_STATES = SERVES
+_ACCEPT_PAUSE_S = 0.05
 _HEALTH_KEYS = ("cell", "server", "leader", "delivered", "stable", "faults_tolerated_now", "conditions")
 _WITNESS_KEYS = ("cell", "witness", "links")
 
@@ -39,206 +45,181 @@ _JSON = "application/json"
 
 
 class _Answer(NamedTuple):
-    """An HTTP response."""
-
     status: HTTPStatus
-    content_type: str
     body: bytes
-    extra: str = ""
-    """Additional header lines, each ending in CRLF."""
+    content_type: str = _TEXT
 
 
-class AdminServer:
-    """Serves one address from a daemon thread."""
+class AdminServer(socketserver.ThreadingTCPServer):
+    """Serves one address. Create and close it in the replica manager's loop."""
 
-    def __init__(
-        self,
-        address: Address,
-        snapshot: Snapshot,
-        read_timeout_s: float = READ_TIMEOUT_S,
-        snapshot_timeout_s: float = SNAPSHOT_TIMEOUT_S,
-        *,
-        on_event: Callable[[str, dict[str, Any]], None],
-    ) -> None:
-        """Create the HTTP server; `open` starts it.
+    daemon_threads = True
 
-        Args:
-            address: the address to listen on.
-            snapshot: returns the status. It runs in the loop that calls `open`.
-            read_timeout_s: the time allowed for receiving a whole request head.
-            snapshot_timeout_s: the time allowed for `snapshot` to be scheduled and to return.
-            on_event: logs `admin_refused` and `admin_failed`. It runs in the loop that calls `open`.
-        """
-        self._address = address
-        self._snapshot = snapshot
-        self._read_timeout_s = read_timeout_s
-        self._snapshot_timeout_s = snapshot_timeout_s
-        self._on_event = on_event
-        self._main_loop: asyncio.AbstractEventLoop | None = None
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="spare-admin", daemon=True)
-        self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    @property
-    def port(self) -> int:
-        """The listening port, which is useful when the configured port is 0."""
-        assert self._server is not None, "open() has been awaited"
-        return int(self._server.sockets[0].getsockname()[1])
-
-    async def open(self) -> None:
-        """Start the thread and listen.
+    def __init__(self, address: Address, snapshot: Snapshot, report: Report) -> None:
+        """Begin to serve. `snapshot` and `report` are called in the present loop.
 
         Raises:
             ProcessError: the address cannot be bound.
         """
-        self._main_loop = asyncio.get_running_loop()
-        self._thread.start()
         try:
-            await self._in_thread(self._listen())
+            family, *_, place = min(socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM))
+            self.socket = socket.create_server(place, family=family)
         except OSError as error:
-            await self.close()
-            raise ProcessError(*port_failure(f"admin_address {self._address.text}", error)) from error
+            raise ProcessError(*port_failure(f"admin_address {address.text}", error)) from error
+        socketserver.BaseServer.__init__(self, self.socket.getsockname(), _Handler)
+        self._snapshot = snapshot
+        self._report = report
+        self._loop = asyncio.get_running_loop()
+        self._connections: set[object] = set()
+        threading.Thread(target=self.serve_forever, args=[None], name="spare-admin", daemon=True).start()
 
     async def close(self) -> None:
-        """Stop listening and stop the thread."""
-        if not self._thread.is_alive():
-            return
-        await self._in_thread(self._stop())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        await asyncio.to_thread(self._thread.join)
-        self._loop.close()
+        """Stop listening."""
+        self.socket.shutdown(socket.SHUT_RDWR)  # This wakes the thread.
+        await asyncio.to_thread(self.shutdown)
+        self.server_close()
 
-    async def _in_thread(self, coroutine: Any) -> None:
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
-
-    async def _listen(self) -> None:
-        self._server = await asyncio.start_server(
-            self._accept, self._address.host, self._address.port, limit=REQUEST_HEAD_BYTES_MAX
-        )
-
-    async def _stop(self) -> None:
-        if self._server is not None:
-            await close_server(self._server)
-        await cancel_all(self._tasks)
-
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._tasks) >= CONNECTIONS_MAX:
-            self._log_event("admin_refused", f"more than {CONNECTIONS_MAX} connections")
-            writer.transport.abort()
-            return
-        task = self._loop.create_task(self._serve(reader, writer))
-        self._tasks.add(task)
-        task.add_done_callback(lambda _: self._end(task, writer))
-
-    def _end(self, task: asyncio.Task[None], writer: asyncio.StreamWriter) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            # Only log the error. This thread makes no decisions and holds no state, so the server can keep serving.
-            self._log_event("admin_failed", repr(error))
-        if writer.transport.get_write_buffer_size():
-            writer.transport.abort()
-        else:
-            writer.close()
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    @override
+    def get_request(self) -> tuple[socket.socket, Any]:
         try:
-            async with asyncio.timeout(self._read_timeout_s):
-                head = await reader.readuntil(b"\r\n\r\n")
-        except TimeoutError:
-            self._log_event("admin_refused", f"no request within {self._read_timeout_s:g} s")
-            return
-        except OSError, asyncio.IncompleteReadError:
-            return  # the client is gone
-        except asyncio.LimitOverrunError:
-            head = b""
-        method, answer = await self._route(head)
-        if HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            self._log_event("admin_refused", answer.body.decode().strip())
-        try:
-            writer.write(_encode(answer, with_body=method != "HEAD"))
-            async with asyncio.timeout(WRITE_TIMEOUT_S):
-                await writer.drain()
-        except OSError, TimeoutError:
-            return
+            return self.socket.accept()
+        except OSError:
+            time.sleep(_ACCEPT_PAUSE_S)  # The caller tries again at once, even if descriptors have run out.
+            raise
 
-    def _log_event(self, kind: str, reason: str) -> None:
-        """Log an event through the main loop, which owns the event log."""
-        if self._main_loop is not None:
-            with contextlib.suppress(RuntimeError):  # the main loop is closed
-                self._main_loop.call_soon_threadsafe(self._on_event, kind, {"reason": reason})
+    @override
+    def verify_request(self, request: object, client_address: object) -> bool:
+        if len(self._connections) >= CONNECTIONS_MAX:
+            self.log_event("admin_refused", f"more than {CONNECTIONS_MAX} connections")
+            return False
+        self._connections.add(request)
+        return True
 
-    async def _route(self, head: bytes) -> tuple[str, _Answer]:
-        request = read_request_line(head)
-        if request is None:
-            return "", _plain(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request\n")
-        method, target = request
-        if method not in ("GET", "HEAD"):
-            return method, _plain(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD\n", "Allow: GET, HEAD\r\n")
-        if target == "/metrics":
-            return method, await self._metrics()
-        if target == "/healthz":
-            return method, await self._health()
-        return method, _plain(HTTPStatus.NOT_FOUND, "the only paths are /metrics and /healthz\n")
+    @override
+    def shutdown_request(self, request: Any) -> None:
+        self._connections.discard(request)
+        super().shutdown_request(request)
 
-    async def _metrics(self) -> _Answer:
-        status = await self._take_snapshot()
-        if status is None:
-            return _plain(HTTPStatus.SERVICE_UNAVAILABLE, "the replica manager does not answer\n")
-        return _Answer(HTTPStatus.OK, _METRICS, render(new_registry(lambda: status)))
+    @override
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Only log the error. These threads make no decisions and hold no state, so the server can keep serving."""
+        self.log_event("admin_failed", repr(sys.exception()))
 
-    async def _health(self) -> _Answer:
-        status = await self._take_snapshot() or Status.of(state="not_answering")
-        # With `pbft` and `rebft`, a former primary's servers still work as members.
-        state = "not_serving" if status.is_retired else status.state
-        shown = {key: status.document.get(key) for key in (_HEALTH_KEYS if status.witness is None else _WITNESS_KEYS)}
-        body = json.dumps({"state": state, **shown}, default=str).encode() + b"\n"
-        code = HTTPStatus.OK if state in SERVING_STATES else HTTPStatus.SERVICE_UNAVAILABLE
-        return _Answer(code, _JSON, body)
+    def log_event(self, kind: str, reason: str) -> None:
+        """Log an event through the loop, which owns the event log."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._report, kind, {"reason": reason})
 
-    async def _take_snapshot(self) -> Status | None:
+    def status(self) -> Status | None:
         """Return the status, computed in the replica manager's loop; None if that loop hangs or is closed."""
 
         async def take() -> Status:
             return self._snapshot()
 
-        assert self._main_loop is not None, "connections come after open()"
-        if self._main_loop.is_closed():
+        if self._loop.is_closed():
             return None
-        taken = asyncio.run_coroutine_threadsafe(take(), self._main_loop)
+        taken = asyncio.run_coroutine_threadsafe(take(), self._loop)
         try:
-            async with asyncio.timeout(self._snapshot_timeout_s):
-                return await asyncio.wrap_future(taken)
+            return taken.result(SNAPSHOT_TIMEOUT_S)
         except TimeoutError:
+            taken.cancel()
             return None
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: AdminServer
+    protocol_version = "HTTP/1.1"
+
+    @override
+    def handle(self) -> None:
+        try:
+            head = _read_head(self.connection)
+        except TimeoutError:
+            self.server.log_event("admin_refused", f"no request within {READ_TIMEOUT_S:g} s")
+            return
+        except OSError, EOFError:
+            return  # the client is gone
+        self.connection.settimeout(WRITE_TIMEOUT_S)
+        self.rfile.close()
+        self.rfile = io.BytesIO(head)
+        with contextlib.suppress(ConnectionError):
+            if len(head) > REQUEST_HEAD_BYTES_MAX:
+                self.command = ""
+                self.send_error(HTTPStatus.BAD_REQUEST)
+            else:
+                self.handle_one_request()
+
+    def do_GET(self) -> None:
+        match self.path.partition("?")[0]:
+            case "/metrics":
+                self._send(_metrics(self.server.status()))
+            case "/healthz":
+                self._send(_health(self.server.status()))
+            case _:
+                self._refuse(HTTPStatus.NOT_FOUND, "the only paths are /metrics and /healthz")
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    @override
+    def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
+        """Refuse what the base class cannot handle. Its own texts quote the client, so they must not reach the log."""
+        if code == HTTPStatus.NOT_IMPLEMENTED:
+            self._refuse(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD")
+        else:
+            self._refuse(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request")
+
+    @override
+    def log_message(self, format: str, *args: Any) -> None:
+        """Write nothing to the standard error; refusals are events."""
+
+    def _refuse(self, status: HTTPStatus, reason: str) -> None:
+        self.server.log_event("admin_refused", reason)
+        self._send(_Answer(status, f"{reason}\n".encode()))
+
+    def _send(self, answer: _Answer) -> None:
+        self.request_version = self.protocol_version  # The base class sends no head if it has found no version.
+        self.send_response_only(answer.status)
+        self.send_header("Content-Type", answer.content_type)
+        self.send_header("Content-Length", str(len(answer.body)))
+        self.send_header("Cache-Control", "no-store")
+        self.send_header("Connection", "close")
+        if answer.status == HTTPStatus.METHOD_NOT_ALLOWED:
+            self.send_header("Allow", "GET, HEAD")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(answer.body)
 
 
 async def serve_health(address: str, status: Snapshot, report: Report, stack: contextlib.AsyncExitStack) -> None:
     """Serve `status` on `address` until `stack` is closed. Raises `ProcessError` if the address cannot be bound."""
-    admin = AdminServer(parse_address(address), status, on_event=report)
-    await admin.open()
-    stack.push_async_callback(admin.close)
+    stack.push_async_callback(AdminServer(parse_address(address), status, report).close)
 
 
-def read_request_line(head: bytes) -> tuple[str, str] | None:
-    """Return the method and the path, without the query, of a request head; None if it is not HTTP/1."""
-    parts = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ")
-    if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
-        return None
-    return parts[0], parts[1].partition("?")[0]
+def _read_head(connection: socket.socket) -> bytes:
+    """Receive a request's head, or enough to exceed its limit. Raises `TimeoutError`, `EOFError` and `OSError`."""
+    head = b""
+    deadline_s = time.monotonic() + READ_TIMEOUT_S
+    while b"\r\n\r\n" not in head and len(head) <= REQUEST_HEAD_BYTES_MAX:
+        if (left_s := deadline_s - time.monotonic()) <= 0:
+            raise TimeoutError
+        connection.settimeout(left_s)
+        if not (received := connection.recv(2 * REQUEST_HEAD_BYTES_MAX)):
+            raise EOFError
+        head += received
+    return head
 
 
-def _plain(status: HTTPStatus, text: str, extra: str = "") -> _Answer:
-    return _Answer(status, _TEXT, text.encode(), extra)
+def _metrics(status: Status | None) -> _Answer:
+    if status is None:
+        return _Answer(HTTPStatus.SERVICE_UNAVAILABLE, b"the replica manager does not answer\n")
+    return _Answer(HTTPStatus.OK, render(new_registry(lambda: status)), _METRICS)
 
 
-def _encode(answer: _Answer, *, with_body: bool) -> bytes:
-    head = (
-        f"HTTP/1.1 {answer.status.value} {answer.status.phrase}\r\n"
-        f"Content-Type: {answer.content_type}\r\n"
-        f"Content-Length: {len(answer.body)}\r\n"
-        "Cache-Control: no-store\r\n"
-        "Connection: close\r\n"
-        f"{answer.extra}\r\n"
-    )
-    return head.encode("latin-1") + (answer.body if with_body else b"")
+def _health(status: Status | None) -> _Answer:
+    status = status or Status.of(state="not_answering")
+    # With `pbft` and `rebft`, a former primary's servers still work as members.
+    state = "not_serving" if status.is_retired else status.state
+    shown = {key: status.document.get(key) for key in (_HEALTH_KEYS if status.witness is None else _WITNESS_KEYS)}
+    body = json.dumps({"state": state, **shown}, default=str).encode() + b"\n"
+    return _Answer(HTTPStatus.OK if state in SERVES else HTTPStatus.SERVICE_UNAVAILABLE, body, _JSON)

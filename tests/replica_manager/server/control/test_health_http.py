@@ -1,8 +1,10 @@
 """`/metrics` and `/healthz` answer scrapers, survive garbage, and report a replica manager that hangs."""
 
 import asyncio
+import contextlib
 import http.client
 import json
+import select
 import socket
 import threading
 from collections.abc import Iterator
@@ -15,8 +17,13 @@ from hypothesis import strategies as st
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.status import Status
+from replica_manager.server.control import health_http
 from replica_manager.server.control.health_http import CONNECTIONS_MAX, AdminServer
 from tests.replica_manager.conftest import LoopThread
+
+
+async def _open(port, snapshot, report, host="127.0.0.1") -> AdminServer:
+    return AdminServer(Address(host, port), snapshot, report)
 
 
 class Administered:
@@ -26,18 +33,12 @@ class Administered:
         self.loop = loop
         self.status: dict[str, Any] = {"cell": "shop", "server": 0, "state": "serving", "delivered": 3}
         self.events: list[tuple[str, dict[str, Any]]] = []
-        self.server = AdminServer(
-            Address("127.0.0.1", 0),
-            lambda: Status.parse(self.status),
-            1.0,
-            0.5,
-            on_event=lambda kind, data: self.events.append((kind, data)),
-        )
-        loop.run(self.server.open())
+        self.server = loop.run(_open(0, lambda: Status.parse(self.status), lambda *event: self.events.append(event)))
+        self.port = self.server.server_address[1]
 
     def request(self, method: str, target: str) -> tuple[int, bytes, str]:
         """Return status, body and content type of one request."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=30)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)
         try:
             connection.request(method, target)
             response = connection.getresponse()
@@ -47,12 +48,14 @@ class Administered:
 
     def raw(self) -> socket.socket:
         """Open a raw connection, without an HTTP client."""
-        return socket.create_connection(("127.0.0.1", self.server.port), timeout=30)
+        return socket.create_connection(("127.0.0.1", self.port), timeout=30)
 
 
 @pytest.fixture
-def administered(loop_thread: LoopThread) -> Iterator[Administered]:
+def administered(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[Administered]:
     """A listening administration port."""
+    monkeypatch.setattr(health_http, "READ_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(health_http, "SNAPSHOT_TIMEOUT_S", 0.5)
     it = Administered(loop_thread)
     yield it
     loop_thread.run(it.server.close())
@@ -147,9 +150,34 @@ def test_silent_clients_are_bounded_and_dropped_in_time(administered: Administer
             continue
 
 
+@pytest.mark.slow
+def test_a_client_that_keeps_trickling_is_dropped(administered: Administered) -> None:
+    """The time limit is for the whole head, not for each byte."""
+    with administered.raw() as connection, contextlib.suppress(ConnectionError):
+        while not select.select([connection], [], [], 0.05)[0]:
+            connection.sendall(b"x")
+    administered.loop.run(asyncio.sleep(0))
+    assert administered.events == [("admin_refused", {"reason": "no request within 1 s"})]
+
+
+def test_a_status_that_fails_is_an_event_and_the_port_serves_on(administered: Administered) -> None:
+    good = administered.status
+    del administered.status
+    with pytest.raises(ConnectionError):
+        administered.request("GET", "/healthz")
+    administered.status = good
+    assert administered.request("GET", "/healthz")[0] == 200
+    assert [kind for kind, _ in administered.events] == ["admin_failed"]
+
+
+def test_a_closed_port_can_be_opened_again(loop_thread: LoopThread) -> None:
+    first = loop_thread.run(_open(0, dict, print, "localhost"))
+    loop_thread.run(first.close())
+    loop_thread.run(loop_thread.run(_open(first.server_address[1], dict, print)).close())
+
+
 def test_an_address_that_cannot_be_used_is_an_operating_error(loop_thread: LoopThread) -> None:
     """The server fails at startup, with one sentence that names the address."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        server = AdminServer(Address("127.0.0.1", taken.getsockname()[1]), dict, on_event=print)
-        with pytest.raises(ProcessError, match=r"admin_address .* cannot be opened"):
-            loop_thread.run(server.open())
+    refused = pytest.raises(ProcessError, match=r"admin_address .* cannot be opened")
+    with socket.create_server(("127.0.0.1", 0)) as taken, refused:
+        loop_thread.run(_open(taken.getsockname()[1], dict, print))
