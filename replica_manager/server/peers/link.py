@@ -29,8 +29,7 @@ from replica_manager.server.peers.hello import (
     read_announcement,
     read_greeting,
 )
-from replica_manager.server.peers.tls import peer_identity
-from replica_manager.system.certificate_fields import key_id
+from replica_manager.server.peers.tls import peer_identity, peer_key_id
 
 LENGTH: Final = struct.Struct(">I")
 LENGTH_BYTES: Final = 4
@@ -131,7 +130,7 @@ class PeerLink:
         except ssl.SSLError as error:
             raise LinkRefused(RefusalReason.TLS, tls_reason(error)) from error
         self._is_shaken = True
-        self.key_id = key_id(self._tls.getpeercert(binary_form=True) or b"")
+        self.key_id = peer_key_id(self._tls.getpeercert(binary_form=True) or b"")
         self._greet()
 
     def _greet(self) -> None:

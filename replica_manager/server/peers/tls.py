@@ -128,9 +128,17 @@ def peer_identity(tls: ssl.SSLObject) -> str:
         is_former = is_superseded(context.key_directory, uri.rpartition("/")[2], certificate)
     except OSError as error:
         raise LinkRefused(RefusalReason.OWN_KEYS, f"the revocations cannot be read: {error}") from error
-    if is_former or (revoked and key_id(certificate) in revoked):
+    if is_former or (revoked and peer_key_id(certificate) in revoked):
         raise LinkRefused(RefusalReason.IDENTITY, f"this key of {uri} is revoked")
     return uri
+
+
+def peer_key_id(certificate: bytes) -> str:
+    """Return the id of a peer's key. Raises `LinkRefused` for a kind of key that the cell never issues."""
+    try:
+        return key_id(certificate)
+    except ValueError as error:
+        raise LinkRefused(RefusalReason.IDENTITY, f"the certificate cannot be used: {error}") from error
 
 
 def certificate_uri(tls: ssl.SSLObject) -> str:
