@@ -1,7 +1,7 @@
-"""System calls that some builds of Python lack.
+"""System calls that portable builds of Python lack, made in one way on every build.
 
 Python has `os.pidfd_open`, `os.memfd_create` and `posix_spawn(setsid=)` only if the C library that it was compiled
-against had them; portable builds, such as conda-forge's, are compiled against an old one.
+against had them, and portable builds are compiled against an old one.
 Source: pidfd_open(2), pidfd_send_signal(2), process_madvise(2), memfd_create(2), syncfs(2), setsid(1).
 """
 
@@ -13,7 +13,6 @@ import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,9 +33,8 @@ def release_large_blocks(size: int) -> None:
 
     By default, glibc raises that limit to the largest block that it has seen, and each thread then keeps such blocks.
     """
-    if hasattr(_libc, "mallopt"):
-        _libc.mallopt(_M_MMAP_THRESHOLD, size)
-        _libc.mallopt(_M_TRIM_THRESHOLD, 2 * size)
+    _libc.mallopt(_M_MMAP_THRESHOLD, size)
+    _libc.mallopt(_M_TRIM_THRESHOLD, 2 * size)
 
 
 def pidfd_open(pid: int) -> int:
@@ -90,17 +88,16 @@ def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], fil
     Raises:
         OSError: it cannot be started.
     """
-    file_actions = [*file_actions, *((os.POSIX_SPAWN_CLOSE, number) for number in _unwanted(file_actions))]
-    # Python ignores these two signals, and a child would inherit that.
-    spawn = partial(
-        os.posix_spawnp, file_actions=file_actions, setsigmask=(), setsigdef=[signal.SIGPIPE, signal.SIGXFSZ]
+    if shutil.which(command[0]) is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0])
+    pid = os.posix_spawnp(
+        "setsid",
+        ["setsid", "--", *command],
+        environment,
+        file_actions=[*file_actions, *((os.POSIX_SPAWN_CLOSE, number) for number in _unwanted(file_actions))],
+        setsigmask=(),
+        setsigdef=[signal.SIGPIPE, signal.SIGXFSZ],  # Python ignores these, and a child would inherit that.
     )
-    try:
-        return spawn(command[0], list(command), environment, setsid=True)
-    except NotImplementedError:
-        if shutil.which(command[0]) is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0]) from None
-    pid = spawn("setsid", ["setsid", "--", *command], environment)
     # Until the child has called setsid it is in our process group, and a signal to its own group would miss it.
     while os.getsid(pid) != pid and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         time.sleep(0.001)
