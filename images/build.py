@@ -19,7 +19,6 @@ import errno
 import hashlib
 import os
 import posixpath
-import re
 import shutil
 import subprocess
 import tarfile
@@ -30,6 +29,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import psutil
 
 from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
 from exec_wrapper.adapters.supervisor import path_beside
@@ -180,8 +180,7 @@ def _build_new(
 def _memory_mib(disk_mib: int) -> int:
     """Return the tmpfs size for a build, or 0 if it would need more than a quarter of the available memory."""
     needed_mib = disk_mib + FREE_MIB_MIN
-    available = re.search(r"^MemAvailable: *(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
-    return needed_mib if available and int(available[1]) // 1024 >= 4 * needed_mib else 0
+    return needed_mib if psutil.virtual_memory().available >> 20 >= 4 * needed_mib else 0
 
 
 def _private_directory(directory: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Reads the resource usage and state of a domain's process from /proc, and sets its priority.
+"""Reads the resource usage and state of a domain's process, and sets its priority.
 
 Source: proc(5), sched(7), getpriority(2).
 """
@@ -11,11 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 QEMU_NAMES: Final = ("qemu-system", "qemu-kvm")
 """Prefixes of the name of the QEMU executable. Red Hat distributions use the second."""
-
-_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
-_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 _WEIGHT_PER_NICE_STEP: Final = 1.25
 """One nice level changes the share of a busy CPU by a factor of 1.25. Source: sched(7), `sched_prio_to_weight`."""
@@ -35,7 +34,7 @@ class ProcessUsage:
     memory_bytes: int
     """Resident memory."""
     state: str
-    """The state letter from /proc: `R` running, `S` sleeping, `T` stopped, `Z` zombie, and so on."""
+    """One of psutil's `STATUS_` constants."""
     written_bytes: int | None = None
     """See the function `written_bytes`. None if unknown."""
 
@@ -43,31 +42,26 @@ class ProcessUsage:
 NOTHING_USED: Final = ProcessUsage(0.0, 0, "")
 
 
-def _read_counters(pid: int, name: str) -> bytes:
-    """Read a short file of a process. These are polled for every process of a domain, and `Path` is much slower."""
-    with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
-        return file.read(4096)
-
-
 def stat_fields(pid: int) -> list[str]:
     """Return the fields of `/proc/PID/stat` from `state` (field 3) on; none if the process does not exist."""
     try:
-        # The command name is in parentheses and may contain any character.
-        return _read_counters(pid, "stat").rpartition(b")")[2].decode().split()
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            # The command name is in parentheses and may contain any character.
+            return file.read(4096).rpartition(b")")[2].decode().split()
     except FileNotFoundError, ProcessLookupError:
         return []
 
 
 def process_usage(pid: int) -> ProcessUsage | None:
     """Return the resource usage of process `pid`, or None if it does not exist."""
-    if not (fields := stat_fields(pid)):
+    try:
+        process = psutil.Process(pid)
+        with process.oneshot():
+            times = process.cpu_times()
+            cpu_seconds = round(times.user + times.system, 2)
+            return ProcessUsage(cpu_seconds, process.memory_info().rss, process.status(), written_bytes(pid))
+    except psutil.NoSuchProcess:
         return None
-    return ProcessUsage(
-        cpu_seconds=(int(fields[11]) + int(fields[12])) / _TICKS_PER_S,
-        memory_bytes=int(fields[21]) * _PAGE_BYTES,
-        state=fields[0],
-        written_bytes=written_bytes(pid),
-    )
 
 
 def written_bytes(pid: int) -> int | None:
@@ -77,14 +71,16 @@ def written_bytes(pid: int) -> int | None:
     overwritten before it reaches the disk counts once. Source: proc(5), `io`, `write_bytes`.
     """
     try:
-        lines = _read_counters(pid, "io").splitlines()
-    except OSError:
+        return int(psutil.Process(pid).io_counters().write_bytes)
+    except psutil.Error, AttributeError:  # The method is missing if the kernel does not count.
         return None
-    return next((int(line.split()[1]) for line in lines if line.startswith(b"write_bytes:")), None)
 
 
 def parent_of(pid: int) -> int | None:
-    """Return the parent of process `pid`, or None if the process does not exist."""
+    """Return the parent of process `pid`, or None if the process does not exist.
+
+    Each suspension of a domain asks this of all processes, for which psutil needs twice the time.
+    """
     return int(fields[1]) if (fields := stat_fields(pid)) else None
 
 
@@ -102,14 +98,10 @@ def find_process(argument: str) -> int | None:
 
     Searching for the UUID of a domain's run finds its QEMU process, even if libvirtd started it.
     """
-    wanted = argument.encode()
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        try:
-            arguments = Path("/proc", name, "cmdline").read_bytes().split(b"\0")
-        except OSError:
-            continue
-        if wanted in arguments:
-            return int(name)
+    for pid in psutil.pids():
+        with suppress(psutil.Error):
+            if argument in psutil.Process(pid).cmdline():
+                return pid
     return None
 
 

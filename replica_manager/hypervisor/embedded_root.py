@@ -11,7 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from replica_manager.hypervisor.domain_process import QEMU_NAMES, process_usage
+import psutil
+
+from replica_manager.hypervisor.domain_process import QEMU_NAMES
 from replica_manager.hypervisor.interface import DomainRefused
 from replica_manager.system.processes import reap
 
@@ -109,19 +111,19 @@ def reap_machines(watched: Container[int] = ()) -> int:
     # The kernel reparents orphans to the main thread, whose id is the process id.
     children = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
     for pid in map(int, children):
-        usage = process_usage(pid)
-        if pid in watched or usage is None or usage.state != "Z" or not _name_of(pid).startswith(QEMU_NAMES):
+        if pid in watched or not _is_exited_machine(pid):
             continue
         if reap(pid) is not None:
             reaped += 1
     return reaped
 
 
-def _name_of(pid: int) -> str:
+def _is_exited_machine(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/comm").read_text()
-    except FileNotFoundError, ProcessLookupError:
-        return ""
+        process = psutil.Process(pid)
+        return bool(process.status() == psutil.STATUS_ZOMBIE and process.name().startswith(QEMU_NAMES))
+    except psutil.NoSuchProcess:
+        return False
 
 
 def _copy_new(source: Path, target: Path) -> None:

@@ -1,22 +1,18 @@
-"""Finds a process and its descendants, stops them, and sums their resource usage.
-
-Source: proc(5).
-"""
+"""Finds a process and its descendants, stops them, and sums their resource usage."""
 
 import contextlib
 import fcntl
 import os
-import re
 import signal
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
+
+import psutil
 
 from replica_manager.hypervisor.domain_process import ProcessUsage, parent_of, process_usage
 
-_PROPORTIONAL_SIZE: Final = re.compile(rb"^Pss: +(\d+) kB", re.MULTILINE)
 CALLS_PER_SIZE: Final = 10
 """`ProcessTable.usages` measures a process's memory only once in this many calls."""
 
@@ -33,7 +29,7 @@ class ProcessTable:
 
     def children(self) -> Children:
         """Return the children of every process of this machine."""
-        present = {int(name) for name in os.listdir("/proc") if name.isdigit()}
+        present = set(psutil.pids())
         parents = {pid: parent for pid, parent in self._parents.items() if pid in present and parent in present}
         for pid in present - parents.keys():
             with contextlib.suppress(PermissionError):  # With hidepid=1, other users' processes are unreadable.
@@ -89,7 +85,7 @@ def stop_tree(pid: int) -> list[int]:
 def has_ended(pid: int) -> bool:
     """Return whether a process is gone or is a zombie."""
     usage = process_usage(pid)
-    return usage is None or usage.state == "Z"
+    return usage is None or usage.state == psutil.STATUS_ZOMBIE
 
 
 def tree_usage(pid: int, children: Children, sizes: dict[int, int] | None = None) -> ProcessUsage | None:
@@ -114,10 +110,9 @@ def tree_usage(pid: int, children: Children, sizes: dict[int, int] | None = None
 
 def _proportional_bytes(pid: int) -> int:
     try:
-        found = _PROPORTIONAL_SIZE.search(Path(f"/proc/{pid}/smaps_rollup").read_bytes())
-    except OSError:
+        return int(psutil.Process(pid).memory_full_info().pss)
+    except psutil.Error:
         return 0
-    return int(found[1]) * 1024 if found else 0
 
 
 def tie_group_to_pipe(group: int) -> tuple[int, int]:

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+import psutil
+
 from replica_manager.hypervisor.channel import check_channel_path, is_listening
 from replica_manager.hypervisor.console import cut_console, last_words
 from replica_manager.hypervisor.cpu_share import PRIORITY_IS_FINAL, can_raise_priority
@@ -23,7 +25,6 @@ from replica_manager.hypervisor.domain_process import (
     niceness_of,
     process_usage,
     set_niceness,
-    stat_fields,
 )
 from replica_manager.hypervisor.interface import (
     DomainEvent,
@@ -58,6 +59,7 @@ SANDBOX_END_TIMEOUT_S: Final = 120.0
 """How long a sandbox may take to exit. Its last process unmounts the overlay, which syncs the underlying disk."""
 _CHANNEL_DESCRIPTOR: Final = 3
 _POLL_INTERVAL_S: Final = 0.001
+_STATES: Final = {psutil.STATUS_ZOMBIE: DomainState.STOPPED, psutil.STATUS_STOPPED: DomainState.SUSPENDED}
 _LISTENING_POLL_INTERVAL_S: Final = 0.01
 
 _LAUNCHER: Final = ("setpriv", "--pdeathsig", "KILL", "--")
@@ -312,10 +314,10 @@ def _sandboxed(spec: DomainSpec) -> Iterable[str]:
 
 
 def _state_of(pid: int) -> DomainState:
-    fields = stat_fields(pid)
-    if not fields or fields[0] == "Z":
+    try:
+        return _STATES.get(psutil.Process(pid).status(), DomainState.RUNNING)
+    except psutil.NoSuchProcess:
         return DomainState.STOPPED
-    return DomainState.SUSPENDED if fields[0] == "T" else DomainState.RUNNING
 
 
 def _never_less(usage: ProcessUsage, earlier: ProcessUsage) -> ProcessUsage:
@@ -327,10 +329,10 @@ def _never_less(usage: ProcessUsage, earlier: ProcessUsage) -> ProcessUsage:
 def _observation(domain_id: DomainId, child: _Child, trees: Mapping[int, ProcessUsage | None]) -> DomainObservation:
     """Take the usage from `trees`, but read the state again, since the domain may have been suspended or resumed."""
     usage = process_usage(child.pid) if child.pid is not None else None
-    if usage is None or usage.state == "Z":
+    if usage is None or usage.state == psutil.STATUS_ZOMBIE:
         state = DomainState.STOPPED if child.was_started else DomainState.DEFINED
         return DomainObservation(domain_id, state, child.usage.cpu_seconds, 0, child.usage.written_bytes)
-    state = DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
+    state = _STATES.get(usage.state, DomainState.RUNNING)
     usage = child.usage = _never_less(trees.get(child.pid or 0) or usage, child.usage)
     return DomainObservation(
         domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, child.warnings, child.pid

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths
 from replica_manager.deploy.machine.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.deploy.machine.state_disks import detach_state_disks, find_state_disks
@@ -24,7 +26,7 @@ from replica_manager.system.mounts import mount_points, mount_table
 from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
 
 _RUNTIME_DIRECTORIES = ("s[0-9]*", "w[0-9]*", "p0", "processes", "tpms")
-_RUNTIME_FILES = ("cell.json*", "keeper.*", "follower.json*", "starting")
+_RUNTIME_FILES = ("cell.json*", ".cell.json.*", "keeper.*", ".keeper.*", "follower.json*", "starting")
 
 
 def find_machines(paths: CellPaths, server: int | None = None) -> Sequence[ProcessIdentity]:
@@ -76,10 +78,10 @@ def guest_of(pid: int) -> str:
     Source: qemu(1), `-name guest=…`.
     """
     try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:
+        words: list[str] = psutil.Process(pid).cmdline()
+    except psutil.Error:
         return ""
-    name = words[words.index(b"-name") + 1].decode() if b"-name" in words else ""
+    name = words[words.index("-name") + 1] if "-name" in words else ""
     return name.partition(",")[0].removeprefix("guest=")
 
 
@@ -149,9 +151,9 @@ def _is_machine(proc: Path, place: Path) -> bool:
 
 def _recorded_machine(path: Path) -> ProcessIdentity | None:
     """Return the process whose id libvirt wrote to `path`, if it is still a QEMU process."""
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, IndexError, psutil.Error):
         pid = int(path.read_text())
-        if os.path.basename(Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0", 1)[0]).startswith(b"qemu"):
+        if os.path.basename(psutil.Process(pid).cmdline()[0]).startswith("qemu"):
             return identify(pid)
     return None
 

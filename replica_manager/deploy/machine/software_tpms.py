@@ -11,6 +11,8 @@ import socket
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+import psutil
+
 from replica_manager.config.paths import CellPaths, tpm_path
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.cleanup import find_marked
@@ -35,10 +37,10 @@ def swtpm_command(state: Path, path: Path) -> Sequence[str]:
 
 def find_tpms(paths: CellPaths) -> dict[int, ProcessIdentity]:
     """Return the running ones, by server."""
-    found, start = {}, f"type=unixio,path={paths.software_tpm(0).parent}/s".encode()
+    found, start = {}, f"type=unixio,path={paths.software_tpm(0).parent}/s"
     for process in find_marked(paths) if paths.software_tpm(0).parent.exists() else ():
-        with contextlib.suppress(OSError):
-            if (last := Path(f"/proc/{process.pid}/cmdline").read_bytes()[:-1].rpartition(b"\0")[2]).startswith(start):
+        with contextlib.suppress(psutil.Error, IndexError):
+            if (last := psutil.Process(process.pid).cmdline()[-1]).startswith(start):
                 found[int(last.removeprefix(start))] = process
     return found
 

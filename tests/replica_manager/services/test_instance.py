@@ -84,7 +84,7 @@ def test_the_subprocess_driver_treats_all_processes_of_an_image_as_one_domain(im
             assert launcher is not None
             processes = tree_of(launcher, read_children())
             await hypervisor.suspend(spec.domain_id)
-            while any(usage and usage.state != "T" for usage in map(process_usage, processes)):
+            while any(usage and usage.state != "stopped" for usage in map(process_usage, processes)):
                 await asyncio.sleep(0.01)
             observed = (await hypervisor.observe())[spec.domain_id]
             assert observed.memory_bytes > 4 * 1024 * 1024, "the launcher alone has far less than Python"
