@@ -21,7 +21,7 @@ from images.approvals import (
 from images.catalog import Catalog, Image
 from images.errors import ImageNotApproved, ImageUnknown
 from images.manifest import stored_image_name
-from images.whole_files import write_whole
+from replica_manager.system.durable_files import replace_file
 
 APPROVALS = "approvals"
 SUFFIX = ".approval"
@@ -86,7 +86,8 @@ def store_signed(catalog: Catalog, service: str, key: str, content: bytes) -> st
     if not statements:
         raise ImageNotApproved(f"The statement is not signed with the approval key of {service}.")
     name = file_name_of(statements[0])
-    write_whole(catalog.directory / APPROVALS / name, content, 0o644)
+    (catalog.directory / APPROVALS).mkdir(parents=True, exist_ok=True)
+    replace_file(catalog.directory / APPROVALS / name, content, 0o644)
     return name
 
 

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from images.errors import ApprovalKeyRefused
-from images.whole_files import write_whole
+from replica_manager.system.durable_files import replace_file
 
 KEY_BYTES_MAX = 16 * 1024
 SIGNED_FOR = b"spare image approval\0"
@@ -50,7 +50,8 @@ def make_key(path: Path) -> ApprovalKey:
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     try:
-        write_whole(path, content, 0o600)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, content)
     except OSError as error:
         raise ApprovalKeyRefused(f"{path} cannot be written: {error.strerror}.") from error
     return ApprovalKey(key)

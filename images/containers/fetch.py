@@ -27,7 +27,7 @@ from images.errors import BuildFailed, RecipeInvalid
 from images.layers import exclusive
 from images.progress import Report, open_progress
 from images.services.schema import Container
-from images.whole_files import write_whole
+from replica_manager.system.durable_files import replace_file
 
 _FOR_UMOCI: Final = ("--dest-compress-format=gzip", "--dest-compress-level=0", "--remove-signatures")
 """umoci reads no zstd, and skopeo mislabels uncompressed layers. Level 0 makes both gzip at the cost of a copy."""
@@ -69,7 +69,7 @@ def open_container(
             image = _fetch(built, pinned if built.repository else "", container.tls_verify, cached, tools)
             progress.note(image.digest)
         if _fingerprint(source) == fingerprint:  # If not, the image may be that of either version.
-            write_whole(pin, f"{image.digest} {fingerprint}".encode(), 0o600)
+            replace_file(pin, f"{image.digest} {fingerprint}".encode())
         return image
 
 

@@ -19,7 +19,7 @@ from images.input_limits import read_limited
 from images.services.schema import CallKind, Mail, Outside, ServiceDescription
 from images.services.secrets import create_secret, read_secret
 from images.typed_text import NotText, decode_text
-from images.whole_files import write_whole
+from replica_manager.system.durable_files import replace_file
 
 GATEWAY_DIRECTORY_NAME: Final = "gateway"
 """The gateway's secrets are in this subdirectory of the site's secrets."""
@@ -145,7 +145,7 @@ def write_gateway_settings(settings: GatewaySettings, directory: Path) -> Path:
         OSError: it cannot be written.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_whole(directory / SETTINGS_FILE, msgspec.json.encode(settings, order="sorted") + b"\n", 0o600)
+    replace_file(directory / SETTINGS_FILE, msgspec.json.encode(settings, order="sorted") + b"\n")
     return directory / SETTINGS_FILE
 
 

@@ -4,13 +4,13 @@ The supervisor restarts a process with these. With the file, a crash would apply
 `spare deploy` has refused.
 """
 
-import os
 from pathlib import Path
 
 import msgspec
 
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
+from replica_manager.system.durable_files import replace_file
 
 APPLIED_VARIABLE = "SPARE_APPLIED_SETTINGS"
 """Names the stored settings that a process uses instead of its cell file."""
@@ -47,6 +47,4 @@ def _file_of(paths: CellPaths, kind: MemberKind, member: int) -> Path:
 
 
 def _write(file: Path, config: Config) -> None:
-    unfinished = file.with_name(f"{file.name}_{os.getpid()}")
-    unfinished.write_bytes(msgspec.json.encode(config, enc_hook=str))
-    unfinished.replace(file)
+    replace_file(file, msgspec.json.encode(config, enc_hook=str))

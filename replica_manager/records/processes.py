@@ -9,6 +9,7 @@ import msgspec
 
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.protocol.health import SERVES as SERVES
+from replica_manager.system.durable_files import replace_file
 from replica_manager.system.processes import ProcessIdentity, identify, is_alive
 
 
@@ -48,7 +49,7 @@ class ProcessRecords:
     def write(self, record: ProcessRecord) -> None:
         """Write `record` atomically, so that a reader never sees a partial file."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _replace(self._directory / f"{record.kind}-{record.member}.json", msgspec.json.encode(record))
+        replace_file(self._directory / f"{record.kind}-{record.member}.json", msgspec.json.encode(record))
 
     def remove(self, kind: MemberKind, member: int) -> None:
         """Forget a process that has exited and is not to be restarted."""
@@ -67,13 +68,13 @@ class ProcessRecords:
     def hold(self, kind: MemberKind, member: int) -> None:
         """Mark a member as stopped by the operator, so that the supervisor does not restart it."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _replace(self._hold_mark(kind, member), b"")
+        replace_file(self._hold_mark(kind, member), b"")
 
     @contextmanager
     def holding(self, kind: MemberKind, member: int) -> Iterator[None]:
         """Like `hold`, until the block or this process ends. A killed command must not keep a member down."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _replace(self._hold_mark(kind, member), msgspec.json.encode(identify(os.getpid())))
+        replace_file(self._hold_mark(kind, member), msgspec.json.encode(identify(os.getpid())))
         try:
             yield
         finally:
@@ -93,12 +94,6 @@ class ProcessRecords:
 
     def _hold_mark(self, kind: MemberKind, member: int) -> Path:
         return self._directory / f"{kind}-{member}.held"
-
-
-def _replace(path: Path, content: bytes) -> None:
-    temporary = path.with_suffix(f".{os.getpid()}")
-    temporary.write_bytes(content)
-    temporary.replace(path)
 
 
 class SupervisorRecord(ProcessIdentity, frozen=True):

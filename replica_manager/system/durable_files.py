@@ -5,6 +5,9 @@ may be missing or empty after a power failure.
 """
 
 import os
+import stat
+import threading
+from contextlib import suppress
 from pathlib import Path
 
 PRIVATE = 0o600
@@ -44,21 +47,35 @@ def remove_mark(path: Path) -> None:
         sync_directory(path.parent)
 
 
-def replace_file(path: Path, content: bytes) -> None:
-    """Atomically and durably create or replace a file, with mode 0600.
+def replace_file(path: Path, content: bytes, mode: int = PRIVATE, *, owner: tuple[int, int] | None = None) -> None:
+    """Atomically and durably create or replace a file.
+
+    Args:
+        owner: the file's user and group, as far as this process may give it away.
 
     Raises:
         OSError: the file cannot be written, and keeps its previous content; or its directory cannot be synced.
     """
-    unfinished = path.with_name(f".{path.name}.{os.getpid()}")
+    unfinished = path.with_name(f".{path.name}.{threading.get_native_id()}")
     try:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-        with os.fdopen(os.open(unfinished, flags, PRIVATE), "wb") as file:
+        unfinished.unlink(missing_ok=True)  # A killed process may have left it.
+        with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE), "wb") as file:
             file.write(content)
             file.flush()
+            if owner is not None:
+                with suppress(PermissionError):
+                    os.fchown(file.fileno(), *owner)
+            if mode != PRIVATE:
+                os.fchmod(file.fileno(), mode)
             os.fsync(file.fileno())
         unfinished.replace(path)
     except OSError:
         unfinished.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)
+
+
+def rewrite_file(path: Path, content: bytes) -> None:
+    """Like `replace_file`, for an operator's existing file, which keeps its mode and, under sudo, its owner."""
+    status = path.stat()
+    replace_file(path, content, stat.S_IMODE(status.st_mode), owner=(status.st_uid, status.st_gid))

@@ -158,7 +158,7 @@ def _is_of_members(path: Path) -> bool:
     if not path.is_dir():
         return False
     if path.name == "processes":
-        return all(re.fullmatch(r"(server|witness)-\d+\.\w+", entry.name) for entry in path.iterdir())
+        return all(re.fullmatch(r"\.?(server|witness)-\d+\.[\w.]+", entry.name) for entry in path.iterdir())
     is_member = re.fullmatch(r"[sw]\d+", path.name) is not None
     return is_member and all(entry.is_socket() or entry.name == HYPERVISOR_DIRECTORY for entry in path.iterdir())
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from replica_manager.hypervisor.interface import DomainRefused
+from replica_manager.system.durable_files import replace_file
 from replica_manager.system.processes import boot_id
 from replica_manager.system.processor import CPU_INFO, MODEL_FLAGS, QEMU_CPU, flags_in
 
@@ -184,9 +185,7 @@ def write_choice(cache_file: Path, boot: str, choice: AccelerationChoice) -> Non
         count = former if isinstance(former, int) and former > 0 else 0
         document |= {"failures": count + 1, "until_s": time.monotonic() + RETRY_S[min(count, len(RETRY_S) - 1)]}
     cache_file.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = cache_file.with_name(f".{cache_file.name}.{os.getpid()}")
-    unfinished.write_text(json.dumps(document))
-    unfinished.rename(cache_file)
+    replace_file(cache_file, json.dumps(document).encode(), 0o644)
 
 
 def _read(cache_file: Path, boot: str) -> dict[str, Any]:

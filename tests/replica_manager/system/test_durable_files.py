@@ -1,11 +1,12 @@
 """Files that must survive a power cut. `tests/power_loss` shows that they do."""
 
+import os
 import stat
 from pathlib import Path
 
 import pytest
 
-from replica_manager.system.durable_files import make_mark, replace_file
+from replica_manager.system.durable_files import make_mark, replace_file, rewrite_file
 
 
 def test_a_file_is_private_and_has_the_new_content_alone(tmp_path: Path) -> None:
@@ -15,6 +16,13 @@ def test_a_file_is_private_and_has_the_new_content_alone(tmp_path: Path) -> None
     assert file.read_bytes() == b"new"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_a_rewritten_file_keeps_its_mode_and_owner(tmp_path: Path) -> None:
+    replace_file(file := tmp_path / "spare.toml", b"former", 0o664, owner=(1234, 1234))
+    rewrite_file(file, b"new")
+    assert (file.read_bytes(), stat.S_IMODE(file.stat().st_mode)) == (b"new", 0o664)
+    assert file.stat().st_uid == (os.geteuid() or 1234)
 
 
 def test_a_file_that_cannot_be_replaced_stays_and_nothing_else_does(tmp_path: Path) -> None:

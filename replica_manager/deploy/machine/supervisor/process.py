@@ -1,6 +1,5 @@
 """Starts the supervisor process for `spare deploy` and stops it for `spare deploy --stop`."""
 
-import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.member_process import start_detached
 from replica_manager.deploy.machine.network.cell_network import CELL_MARK
 from replica_manager.records.processes import ProcessRecords, Reporter, SupervisorRecord, find_supervisor
+from replica_manager.system.durable_files import replace_file
 from replica_manager.system.processes import end_all
 from replica_manager.system.release import release
 
@@ -42,10 +42,8 @@ def ensure_supervisor(paths: CellPaths, report: Reporter) -> None:
     identity, _ = start_detached(
         "the supervisor", supervisor_command(paths), paths.supervisor_log, {CELL_MARK: str(paths.runtime_dir)}
     )
-    temporary = paths.supervisor_record.with_suffix(f".{os.getpid()}")
     record = SupervisorRecord(identity.pid, identity.started_ticks, identity.boot_id, release())
-    temporary.write_bytes(msgspec.json.encode(record))
-    temporary.replace(paths.supervisor_record)
+    replace_file(paths.supervisor_record, msgspec.json.encode(record))
     report(f"supervisor: process {identity.pid}, log {paths.supervisor_log}")
 
 

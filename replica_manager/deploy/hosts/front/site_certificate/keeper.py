@@ -114,11 +114,7 @@ class Keeper:
 
     def _publish(self, name: str, content: bytes, mode: int) -> None:
         """Write a file for the proxy, which has another user, but the same group."""
-        staged = self._runtime / f".{name}"
-        staged.touch(0o600)
-        staged.write_bytes(content)
-        staged.chmod(mode)
-        staged.replace(self._runtime / name)
+        replace_file(self._runtime / name, content, mode)
 
     def _order_if_due(self) -> Orders:
         """Place an order if one is due, or if the operator has made a new request.
