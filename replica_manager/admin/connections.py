@@ -123,7 +123,12 @@ def connect(config: Config, member: MemberId, timeout_s: float = ANSWER_TIMEOUT_
     else:
         client.member = title(member)
         return _introduce(client) if _via.get() else client
-    return connect_tls(config, member, operator_context(config), timeout_s)
+    context = operator_context(config)
+    try:
+        return connect_tls(config, member, context, timeout_s)
+    except AccessDenied:
+        require_unexpired(config)  # It loads a large library, so it only explains a refusal.
+        raise
 
 
 def connect_as_peer(config: Config, member: MemberId, timeout_s: float) -> ControlClient:
@@ -143,7 +148,7 @@ def operator_context(config: Config) -> ssl.SSLContext:
     """Return a TLS context that presents the operator's certificate.
 
     Raises:
-        AccessDenied: the certificate is missing (`NoCertificate`), damaged or expired.
+        AccessDenied: the certificate is missing (`NoCertificate`) or damaged.
     """
     file = operator_file(config)
     if not os.path.exists(file):
@@ -156,13 +161,17 @@ def operator_context(config: Config) -> ssl.SSLContext:
             file = config.path.parent / "keys" / DEFAULT_OPERATOR
             hint = "for a new cell, run `spare deploy`; otherwise ask an admin for one (`spare keys operator add`)"
         raise NoCertificate(f"there is no operator certificate {file}", hint)
-    context = client_context(file, file, file)
+    return client_context(file, file, file)
+
+
+def require_unexpired(config: Config) -> None:
+    """Raise `AccessDenied` if the operator's certificate has expired."""
+    file = operator_file(config)
     with contextlib.suppress(ValueError):  # the member decides about a file in another layout
         first, end, _ = file.read_text().partition(ssl.PEM_FOOTER)
         if (expires := expiry_in(ssl.PEM_cert_to_DER_cert(first + end))) < datetime.datetime.now(datetime.UTC):
             hint = "renew it with `spare keys operator add NAME`"
             raise AccessDenied(f"the certificate {file} expired on {expires:%Y-%m-%d}", hint)
-    return context
 
 
 def client_context(certificate: Path, key: Path, authority: Path) -> ssl.SSLContext:
@@ -220,7 +229,8 @@ def _objection(config: Config, member: MemberId, connection: ssl.SSLSocket) -> s
         return f"identifies itself as {', '.join(found)!r}"
     with contextlib.suppress(PermissionError):  # the directory of a member that runs as another user
         certificate, keys = connection.getpeercert(binary_form=True) or b"", key_directory(config)
-        if key_id(certificate) in revoked_keys(keys) or is_superseded(keys, member_name(member), certificate):
+        revoked = revoked_keys(keys)
+        if (revoked and key_id(certificate) in revoked) or is_superseded(keys, member_name(member), certificate):
             return "uses a revoked key: it is a host that was replaced"
     return ""
 

@@ -1,7 +1,6 @@
 """Certificate identities and key file paths of members.
 
-This is all that a running member needs to know about keys. It is separate from `admin.pki`, which loads a 12 MiB
-cryptography library. Members use `ssl` for TLS and do not need that library.
+This is all that a running member needs to know about keys. Only `admin.pki` can create them.
 """
 
 import os

@@ -103,6 +103,7 @@ def _connect(config: Config, member: MemberId) -> ControlClient:
         context = connections.client_context(files.certificate, files.key, files.authority)
     else:
         context = connections.operator_context(config)
+        connections.require_unexpired(config)
     context.verify_flags |= IGNORE_TIME  # a member that was off for months needs renewal most of all
     return connections.connect_tls(config, member, context, ANSWER_TIMEOUT_S, server_name)
 
