@@ -1,10 +1,8 @@
 """The steps of the role that run on the control machine, through `spare deploy --role-step`."""
 
-import contextlib
 import dataclasses
 import json
 import os
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +30,7 @@ from replica_manager.records.standby_pair import as_standby
 from replica_manager.state.presence import checked_start, forget_promotion, record_presence, recorded_presence
 from replica_manager.state.standby.roles import require_durable_pair, require_may_start
 from replica_manager.state.starting import Start
-from replica_manager.system.durable_files import replace_file
+from replica_manager.system.durable_files import rewrite_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
 PREPARED = "prepared"
@@ -177,22 +175,13 @@ def _prepare_workstation(survey: Survey, keys: HostKeys, catalog: Path, first: P
     if not (first.stop_first or first.is_preparation):
         keys.issue()
     if survey.request.cell_text and not first.is_preparation:
-        _rewrite(Path(survey.request.cell_file).resolve(), survey.text)
+        rewrite_file(Path(survey.request.cell_file).resolve(), survey.text.encode())
     plan = make_plan(survey, _supplies(survey, keys, catalog))
     if plan.build:
         raise DeployError(f"the image {plan.build[0]} is not approved", "run `spare image approve`")
     for source in {copy.source for work in plan.hosts.values() for copy in work.images}:
         workstation.verify_image(survey.config, Path(source))
     return plan
-
-
-def _rewrite(path: Path, text: str) -> None:
-    staged = path.with_name(f".{path.name}.new")
-    replace_file(staged, text.encode())
-    with contextlib.suppress(PermissionError):  # under sudo, the file must keep its owner
-        os.chown(staged, path.stat().st_uid, path.stat().st_gid)
-    shutil.copymode(path, staged)
-    staged.replace(path)
 
 
 def _report_line(line: str) -> None:

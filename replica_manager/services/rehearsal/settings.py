@@ -1,7 +1,5 @@
 """Settings of a service description, and how they are written into its text."""
 
-import os
-import tempfile
 import tomllib
 from collections.abc import Iterable, MutableMapping
 from pathlib import Path
@@ -10,7 +8,7 @@ from typing import Any, NamedTuple
 import tomlkit
 
 from replica_manager.services.errors import ServiceError
-from replica_manager.system.durable_files import sync_directory
+from replica_manager.system.durable_files import rewrite_file
 
 
 class Table(NamedTuple):
@@ -65,16 +63,7 @@ def replace_content(path: Path, former: bytes, content: bytes) -> None:
     try:
         if target.read_bytes() != former:
             raise ServiceError(f"{path} was edited during the rehearsal, so it is left as it is.", hint)
-        with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{target.name}.") as directory:
-            status, unfinished = target.stat(), Path(directory, target.name)
-            with unfinished.open("wb") as file:
-                file.write(content)
-                file.flush()
-                os.fchown(file.fileno(), status.st_uid, status.st_gid)
-                os.fchmod(file.fileno(), status.st_mode & 0o777)
-                os.fsync(file.fileno())
-            unfinished.replace(target)
-        sync_directory(target.parent)
+        rewrite_file(target, content)
     except OSError as error:
         raise ServiceError(f"{path} cannot be written: {error.strerror}.", hint) from error
 

@@ -18,11 +18,11 @@ from replica_manager.config.loader import examine
 from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import Host, move_member
-from replica_manager.deploy.hosts.controller import _rewrite
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.layout import referenced_files, require_deployable
 from replica_manager.deploy.hosts.workstation import _is_outdated, catalog_directory, read_package
 from replica_manager.protocol.control_errors import NoCertificate
+from replica_manager.system.durable_files import rewrite_file
 from tests.replica_manager.deploy.hosts.fake_hosts import IMAGE, TEXT, FakeHosts, config_of
 
 SERVER = MemberId.server(1)
@@ -99,7 +99,7 @@ def test_an_edit_keeps_text_and_owner(tmp_path: Path, encoding: str, newline: st
     path, text, owner = tmp_path / "spare.toml", "# caf\u00e9\n" + TEXT, os.getuid() or 1234
     path.write_text(text, encoding, newline=newline)
     os.chown(path, owner, -1)
-    _rewrite(path, move_member(text, SERVER, Host("d")))
+    rewrite_file(path, move_member(text, SERVER, Host("d")).encode())
     assert path.read_bytes() == text.replace('"b', '"d').encode()
     assert path.stat().st_uid == owner
 
