@@ -46,6 +46,8 @@ def write(path=pathlib.Path(sys.argv.pop(1)), at_start=set(sys.modules)):
     path.write_text(json.dumps(files))
 atexit.register(write)
 """
+_OF_THE_BUILD = ("_sysconfigdata", "_missing_stdlib_info")
+"""Modules of the standard library that `sys.stdlib_module_names` does not list."""
 _RUN_COMMAND = "from replica_manager.cli import main; main()"
 _PREPARE_DRIVER = """
 import asyncio
@@ -58,6 +60,7 @@ config = load(pathlib.Path(sys.argv[1]))
 config = replace(config, hypervisor=replace(config.hypervisor, driver=sys.argv[2]))
 preload_hypervisor(config)
 open_hypervisor(config, 0)
+from cryptography.x509 import Certificate  # loaded by the first look at a certificate
 event_loop.run(asyncio.sleep(0))
 if sys.argv[2] == "lxc":
     import images.container_root  # loaded by the first boot
@@ -173,7 +176,7 @@ def loaded_files(member: str) -> dict[str, str]:
     return {
         module: file
         for module, file in files.items()
-        if module.partition(".")[0] not in sys.stdlib_module_names and not module.startswith("_sysconfigdata")
+        if module.partition(".")[0] not in sys.stdlib_module_names and not module.startswith(_OF_THE_BUILD)
     }
 
 

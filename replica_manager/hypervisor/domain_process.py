@@ -101,7 +101,7 @@ def find_process(argument: str) -> int | None:
     for pid in psutil.pids():
         with suppress(psutil.Error):
             if argument in psutil.Process(pid).cmdline():
-                return pid
+                return int(pid)
     return None
 
 
