@@ -91,8 +91,6 @@ class HostFacts(msgspec.Struct, frozen=True):
     """Why the host could not be inspected. If this is set, nothing else is known."""
     architecture: str = ""
     """Debian's name; empty on another system."""
-    python: str = ""
-    """Such as `3.11`; empty unless Debian's package is installed."""
     cpu_info: str = ""
     """What /proc/cpuinfo says of the first processor."""
     version: str = ""
@@ -148,8 +146,6 @@ class Package(msgspec.Struct, frozen=True):
     architecture: str
     can_share_hosts: bool = True
     """Whether its units know slots, and its program the releases of cells."""
-    python: str = ""
-    """The version of Python that it was built for, such as `3.11`. Each Debian release has another one."""
 
 
 @dataclass(frozen=True, slots=True)

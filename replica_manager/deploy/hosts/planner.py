@@ -258,9 +258,6 @@ def _needs_package(survey: Survey, supplies: Supplies, name: str) -> bool:
     if package.architecture not in ("all", host.architecture):
         message = f"{package.path} is for {package.architecture}, but {name} is {host.architecture}"
         raise DeployError(message, "build the package on that architecture")
-    if package.python and host.python and package.python != host.python:
-        message = f"{package.path} is for Python {package.python}, but {name} has Python {host.python}"
-        raise DeployError(message, f"run `make deb` on the Debian release of {name}, and pass the file with --package")
     if not package.can_share_hosts and (survey.config.cell.slot or host.claims.keys() - {survey.config.cell.name}):
         message = f"release {package.version} in {package.path} cannot share {name} with other cells"
         raise DeployError(message, "pass a newer package with --package")

@@ -1,7 +1,6 @@
 """Finds the package, images and files on the workstation, and builds missing images."""
 
 import io
-import re
 import stat
 import tarfile
 from collections import Counter
@@ -70,8 +69,7 @@ def read_package(path: Path) -> Package:
         cause = error.strerror if isinstance(error, OSError) else error
         raise DeployError(f"{path} cannot be deployed: {cause}", "build the package with `make deb`") from error
     version, build, architecture = fields["Version"], fields.get("Spare-Build", ""), fields["Architecture"]
-    python = "".join(re.findall(r"^python3 \(>= ([\d.]+)\)", fields.get("Depends", "")))
-    return Package(str(path.resolve()), version, build, architecture, "Spare-Slots" in fields, python)
+    return Package(str(path.resolve()), version, build, architecture, "Spare-Slots" in fields)
 
 
 def catalog_directory(request: Request, config: Config) -> Path:

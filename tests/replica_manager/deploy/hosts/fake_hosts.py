@@ -97,7 +97,7 @@ class FakeHosts:
 
     def supplies(self) -> Supplies:
         return Supplies(
-            Package("spare.deb", "1.0", self.build, "amd64", python="3.11"),
+            Package("spare.deb", "1.0", self.build, "amd64"),
             {name: Copy(name, f"/images/{name}", "0755") for name in (IMAGE, self.image)},
             {one.id: self.image for one in self.config.server},
             keys={name: [Copy("key", "key", "0600")] for name, host in self.hosts.items() if not host.keys},

@@ -182,7 +182,6 @@ def test_a_restore_needs_consent_to_discard_state() -> None:
         ({"b": HostFacts(architecture="amd64", cell_text="[")}, "cannot be read"),
         ({"b": HostFacts(architecture="amd64", cell_text=TEXT.replace("shop", "mail"))}, "belongs to the cell mail"),
         ({"b": HostFacts(architecture="arm64")}, "is for amd64, but b is arm64"),
-        ({"b": HostFacts(architecture="amd64", python="3.13")}, "is for Python 3.11, but b has Python 3.13"),
     ],
 )
 def test_unsuitable_hosts_are_refused(hosts: dict[str, HostFacts], cause: str) -> None:

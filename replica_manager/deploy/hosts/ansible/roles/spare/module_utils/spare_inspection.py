@@ -31,7 +31,6 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
     claims = [path for path in entries(Path(layout["claims_file"]).parent) if path.suffix == ".json"]
     host = {
         "architecture": run("dpkg", "--print-architecture").stdout.strip(),
-        "python": ".".join(installed("python3").split(".")[:2]),
         "cpu_info": read(Path("/proc/cpuinfo")).partition("\n\n")[0],
         "version": installed(PACKAGE),
         "build": build_of(layout),
