@@ -5,11 +5,14 @@ adapter waits for it, or fails the request. That does not hold for the jobs of a
 submitting them.
 """
 
+import os
 import sys
 from functools import wraps
 from typing import Any, Callable
 
 _hook = sys.modules["_spare_hook"]
+_JOB_SEED_BYTES = 39
+"""The shim has one stream per read length, and only these seeds come from this one."""
 
 
 def _call_part(part: str, function: str, *arguments: Any) -> Any:
@@ -56,6 +59,28 @@ def watch_futures(module: Any) -> None:
 
     module._WorkItem.__init__ = create_item
     module._WorkItem.run = lambda item, *arguments: getattr(item, "_spare_run", run)(item, *arguments)
+
+
+def watch_interpreters(module: Any) -> None:
+    """Adapt the module `concurrent.futures.interpreter`.
+
+    Each worker has its own generators, and any may get a job. So a job brings its seed along.
+    """
+    submit = module._thread.ThreadPoolExecutor.submit
+
+    def submit_with_seed(pool: Any, function: Any, /, *arguments: Any, **options: Any) -> Any:
+        if not (callable(function) and _hook.follow_request()):
+            return submit(pool, function, *arguments, **options)
+        return submit(pool, _run_seeded, os.urandom(_JOB_SEED_BYTES), function, *arguments, **options)
+
+    module.InterpreterPoolExecutor.submit = submit_with_seed
+
+
+def _run_seeded(seed: bytes, function: Any, /, *arguments: Any, **options: Any) -> Any:
+    request = _hook.call_shim(_hook.GET_REQUEST)
+    if request != _hook.chosen_request:  # The pool's initializer may have chosen a seed.
+        _hook.reseed(seed, request)
+    return function(*arguments, **options)
 
 
 def watch_run_sync(module: Any) -> None:

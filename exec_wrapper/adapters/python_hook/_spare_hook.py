@@ -24,6 +24,7 @@ ThreadLocal = _thread._local
 
 _WATCHERS = {
     "anyio.to_thread": ("_spare_executors", "watch_run_sync"),
+    "concurrent.futures.interpreter": ("_spare_executors", "watch_interpreters"),
     "concurrent.futures.thread": ("_spare_executors", "watch_futures"),
     "eventlet.hubs.hub": ("_spare_greenlets", "watch_eventlet"),
     "gevent.hub": ("_spare_greenlets", "watch_gevent"),
@@ -38,6 +39,8 @@ _accept, _seed = socket.socket.accept, random.Random.seed
 _default: random.Random = vars(random)["_inst"]
 _lock = _thread.RLock()
 _seeded_request = 0
+chosen_request = 0
+"""The last request in which the application has given the default generator a seed of its choice."""
 _unseeded: "WeakValueDictionary[str, random.Random]" = WeakValueDictionary()
 """The generators that were created outside a request and without a seed, by a name that is equal on all replicas."""
 _counts: Dict[str, int] = {}
@@ -45,18 +48,18 @@ _counts: Dict[str, int] = {}
 
 def follow_request() -> int:
     """Return the number of the current request, or 0. Reseed if it is new."""
-    global _seeded_request
     request = call_shim(GET_REQUEST)
     if request and request != _seeded_request:
         with _lock:
             if request != _seeded_request:
-                _reseed()
-                _seeded_request = request
+                reseed(os.urandom(_SEED_BYTES), request)
     return request
 
 
-def _reseed() -> None:
-    seed, modules = os.urandom(_SEED_BYTES), sys.modules
+def reseed(seed: bytes, request: int) -> None:
+    """Start this interpreter's generators anew, for the rest of `request`."""
+    global _seeded_request
+    modules = sys.modules
     _seed(_default, seed)
     for name, generator in list(_unseeded.items()) if _counts else ():
         _seed(generator, seed + os.fsencode(name))
@@ -66,6 +69,7 @@ def _reseed() -> None:
         vars(modules["uuid"]).update(dict.fromkeys(_UUID_MEMORY))
     if hasattr(modules.get("numpy.random"), "seed"):
         modules["numpy.random"].seed(list(os.urandom(_SEED_BYTES + 1)))
+    _seeded_request = request
 
 
 def _accept_and_reseed(listener: socket.socket) -> Any:
@@ -89,8 +93,11 @@ def _following(method: Callable[..., Any]) -> Any:
 @wraps(_seed)
 def _seed_and_register(generator: random.Random, a: Any = None, version: int = 2) -> None:
     """A generator with a seed of the application's choice must keep its sequence."""
+    global chosen_request
     _unseeded.pop(vars(generator).pop("_spare_name", ""), None)
     _seed(generator, a, version)
+    if a is not None and generator is _default:
+        chosen_request = call_shim(GET_REQUEST)
     if a is not None or generator is _default or call_shim(GET_REQUEST):
         return
     frame = sys._getframe(1)

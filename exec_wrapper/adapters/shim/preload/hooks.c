@@ -16,6 +16,7 @@ enum hook_call {
     END_JOB,
     IS_TIMER,                 /* returns whether this thread has woken up by itself */
     IS_SUPERVISED,            /* returns whether a supervisor sees its timers, so that no hook need report them */
+    FEIGN_FORK,               /* this thread's next getpid returns another id, so that a library reseeds itself */
 };
 
 static void set_loop_timers(bool has_timers) {
@@ -37,6 +38,7 @@ static int answer_hook(enum hook_call call) {
     if (call == IS_SUPERVISED) return process.mode != UNSUPERVISED;
     if (!in_application()) return 0;
     if (call == GET_REQUEST) return 1 + self.generation % INT_MAX;
+    if (call == FEIGN_FORK) return self.feigns_fork = true;
     if (call == IS_TIMER) return self.is_timer && !has_accepted();
     if (call == BEGIN_JOB) self.is_timer = false;
     if (call == BEGIN_JOB || call == END_JOB) return self.runs_job = call == BEGIN_JOB;
@@ -52,7 +54,7 @@ static int answer_hook(enum hook_call call) {
 /* The C libraries differ in the type of the first parameter. */
 int override_getpriority(int kind, id_t id) __asm__("getpriority");
 int override_getpriority(int kind, id_t id) {
-    bool is_hook = kind == PRIO_PROCESS && id >= GET_REQUEST && id <= IS_SUPERVISED;
+    bool is_hook = kind == PRIO_PROCESS && id >= GET_REQUEST && id <= FEIGN_FORK;
     return is_hook ? answer_hook(id) : REAL(getpriority)(kind, id);
 }
 

@@ -56,6 +56,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     struct sleep *loop_timers; /* its entry in the page, while its event loop has timers of this request */
     bool runs_loop;   /* a hook has reported tasks or timers of this request */
     bool runs_job;    /* a hook has reported that it runs a job of this request */
+    bool feigns_fork; /* see FEIGN_FORK in hooks.c */
     bool has_written; /* to a store, during this request */
     bool is_root;     /* when it entered the request */
     bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
