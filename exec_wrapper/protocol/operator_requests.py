@@ -46,14 +46,19 @@ class OperatorRequest(NamedTuple):
 
 
 def decode_operator_request(payload: bytes) -> OperatorRequest | None:
-    """Return the request in a payload that starts with `PREFIX`, or None if it is malformed."""
+    """Return the request in a payload that starts with `PREFIX`, or None if it is malformed.
+
+    A valid request has only two levels, so the result does not depend on where the parser runs out of stack.
+    """
     try:
-        request = OperatorRequest(*json.loads(payload.partition(b"\r\n")[2]))
+        fields = json.loads(payload.partition(b"\r\n")[2])
+        request = OperatorRequest(*fields)
         "".join([request.name, request.input, *request.arguments]).encode()  # Raises unless all are valid text.
     except (TypeError, ValueError, RecursionError):
         return None
     is_valid = request.kind in (COMMAND, JOB, SCHEDULE, OUTBOX, LOSSES) and "\0" not in "".join(request.arguments)
-    return request if is_valid else None
+    has_object = isinstance(fields, dict) or isinstance(request.arguments, dict)
+    return request if is_valid and not has_object else None
 
 
 # ── the quota of a record store ──

@@ -7,19 +7,18 @@ Source: RFC 9112.
 
 import re
 from collections.abc import Callable, Generator
-from http import HTTPStatus
 
 from exec_wrapper.adapters.outside.addresses import DEFAULT_PORTS
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import OutsideRule
 from exec_wrapper.protocol.outside_messages import Answer, Call, error_answer
+from exec_wrapper.protocol.status_phrases import PHRASES
 
 _MALFORMED = error_answer(400, "bad-call", "The call is not a valid HTTP/1.1 request. It was not made.")
 _FRAMING = frozenset([b"content-length", b"transfer-encoding"])
 _OF_CONNECTION = _FRAMING | {b"host", b"connection", b"keep-alive", b"expect", b"te", b"trailer", b"upgrade"}
 _HOST = re.compile(rb"([A-Za-z0-9._-]{1,253})(?::[0-9]*)?")
-_REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 
 class OpenCall:
@@ -90,13 +89,11 @@ def _read_body(stream: Stream, lines: list[bytes], bytes_max: int) -> Generator[
 
 def _encode(answer: Answer, method: bytes) -> bytes:
     """An answer comes from the remote side, so a line break in one of its fields must not begin another field."""
-    lines = [
-        re.sub(r"[\0\r\n]", " ", "{}: {}".format(*tuple(field))).encode("latin-1", "replace")
-        for field in answer.headers
-    ]
+    fields = (f"{name}: {value}" for name, value in answer.headers)
+    lines = [re.sub(r"[\0\r\n]", " ", field).encode("latin-1", "replace") for field in fields]
     has_body = http.has_body(answer.status, method)
     length = b"%d" % len(answer.body) if has_body else http.header_value(lines, b"content-length") or b""
     lines = [line for line in lines if http.header_name(line) not in _OF_CONNECTION]
     lines += [b"Content-Length: " + length] if length.isdigit() else []
-    first = b"HTTP/1.1 %d %s" % (answer.status, _REASONS.get(answer.status, "Unknown").encode())
+    first = b"HTTP/1.1 %d %s" % (answer.status, PHRASES.get(answer.status, "Unknown").encode())
     return b"\r\n".join([first, *lines, b"Connection: close", b"", answer.body if has_body else b""])

@@ -4,7 +4,9 @@ A service can put anything into a queue, so every function here accepts any byte
 """
 
 import json
+import re
 from datetime import UTC, datetime
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.description import Worker
@@ -12,6 +14,10 @@ from exec_wrapper.protocol.description import Worker
 RQ, CELERY, SIDEKIQ = "rq", "celery", "sidekiq"
 _CELERY_PRIORITIES = (b"", b"\x06\x163", b"\x06\x166", b"\x06\x169")
 """Celery has one list for each of four ranges of priorities. These end their keys."""
+_LEVELS_MAX = 500
+"""A deeper job is not parsed. The parser's own limit depends on the stack and on the version of Python."""
+_STRING = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
+_BRACKET = re.compile(rb"[][{}]")
 
 
 class Queue(NamedTuple):
@@ -89,10 +95,19 @@ def title(worker: Worker, job: bytes) -> str:
 
 def _text(job: bytes, *path: str) -> str:
     """Return the string at `path` in a JSON document; empty if there is none."""
+    if _is_too_deep(job):
+        return ""
     try:
-        value: Any = json.loads(job)
+        value: Any = json.loads(job.decode(errors="surrogatepass"))
         for name in path:
             value = value[name]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except (ValueError, LookupError, TypeError):
         return ""
     return value if isinstance(value, str) else ""
+
+
+def _is_too_deep(job: bytes) -> bool:
+    if job.count(b"[") + job.count(b"{") <= _LEVELS_MAX:
+        return False
+    brackets = _BRACKET.findall(_STRING.sub(b"", job))
+    return any(level > _LEVELS_MAX for level in accumulate(1 if bracket in b"[{" else -1 for bracket in brackets))

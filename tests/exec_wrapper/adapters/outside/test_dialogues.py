@@ -209,6 +209,12 @@ def test_the_fields_of_an_answer_stay_text() -> None:
     )
 
 
+@pytest.mark.parametrize("line", [b"413 Request Entity Too Large", b"422 Unprocessable Entity", b"499 Unknown"])
+def test_the_phrase_of_a_status_is_the_same_on_every_python(line: bytes) -> None:
+    output, _ = call(b"GET / HTTP/1.1\r\nHost: a.test\r\n\r\n", Answer(int(line[:3]), [], b""))
+    assert output.startswith(b"HTTP/1.1 %s\r\n" % line)
+
+
 def test_a_service_cannot_send_the_adapters_headers() -> None:
     lines = [b"x-SPARE-outside: busy 0 0", b"A: b\nX-Spare-Error: c", b"Vary: X-Spare-Error", b"X-Spare-Parts: 3"]
     assert rewrite_reply(HttpReply(200, b"OK", lines, []), [], []).header_lines == lines[2:]
