@@ -115,6 +115,7 @@ process.stdin.on("data", () => setTimeout(console.log, 10, `${process.hrtime.big
 @pytest.mark.parametrize("language", CLOCK_READERS)
 def test_timers_work_with_an_agreed_monotonic_clock_even_if_it_steps_back(shim: Shim, language: str) -> None:
     need(COMMANDS[language][0])
-    shim.set_monotonic_clock(2 * NOW_S * 10**6)
+    # The shim tells deadlines on the two clocks apart only while the agreed time is at most 19 years ahead.
+    shim.set_monotonic_clock((NOW_S + 10**8) * 10**6)
     first, other, again = answers(shim, [*COMMANDS[language][:2], CLOCK_READERS[language]], [1, 2, 1])
     assert (first, first[1], int(other[0]) - int(first[0])) == (again, b"True", 10**12)
