@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import django
 import work
-from django_tasks import task
+from django.tasks import task
 
 django.setup()
 
