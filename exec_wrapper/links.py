@@ -195,7 +195,7 @@ def open_link(spec: str) -> Link:
     """
     kind, _, rest = spec.partition(":")
     if not rest or kind not in _OPENERS:
-        raise UsageError("invalid link {!r}; use one of {}".format(spec, ", ".join(k + ":…" for k in _OPENERS)))
+        raise UsageError(f"invalid link {spec!r}; use one of {', '.join(k + ':…' for k in _OPENERS)}")
     try:
         return _OPENERS[kind](rest)
     except OSError as error:

@@ -55,4 +55,4 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
         from exec_wrapper.adapters.sql import postgresql_store
 
         return postgresql_store.make_store(name, options)
-    raise StoreError("store {!r} has the unknown kind {!r}; use one of {}".format(name, kind, ", ".join(STORE_KINDS)))
+    raise StoreError(f"store {name!r} has the unknown kind {kind!r}; use one of {', '.join(STORE_KINDS)}")

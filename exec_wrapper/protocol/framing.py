@@ -408,7 +408,7 @@ def _decode_short(data: bytes, position: int, stop: int) -> tuple[bytes, int]:
         raise WireError("a frame ends within a text field")
     end = begin + TEXT_LENGTH_LAYOUT.unpack_from(data, position)[0]
     if end > stop or end - begin > TEXT_BYTES_MAX:
-        raise WireError("a text field of %s bytes exceeds its frame or the size limit" % (end - begin))
+        raise WireError(f"a text field of {end - begin} bytes exceeds its frame or the size limit")
     return data[begin:end], end
 
 

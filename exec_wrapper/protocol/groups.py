@@ -43,7 +43,7 @@ def can_be_member(payload: bytes) -> bool:
 
 def encode_envelope(members: Sequence[bytes], names: Sequence[str] = ()) -> bytes:
     """Return an envelope. Events and the archive show the `names` of its members, which must hold no secret."""
-    description = ("of {}: {}".format(len(members), ", ".join(dict.fromkeys(names)))).encode()
+    description = (f"of {len(members)}: {', '.join(dict.fromkeys(names))}").encode()
     return PREFIX + description[:_DESCRIPTION_BYTES_MAX] + b"\r\n" + _join(members)
 
 

@@ -59,7 +59,7 @@ _FREED_BYTES = 64 << 10
 """How much garbage a change frees beyond what it has written."""
 _DIRECT_ROWS_MAX = 64
 """A range of up to this many rows is freed at once."""
-_HEAD = struct.Struct(">QQ%sq" % (2 * BUCKET_COUNT))
+_HEAD = struct.Struct(f">QQ{2 * BUCKET_COUNT}q")
 _FILE_NAME = re.compile(rf"records-(\d+)\.db(-wal|-shm|{re.escape(REDO_SUFFIX)})?")
 _UNFINISHED = "records.new"
 
@@ -308,7 +308,7 @@ def write_table(
                 _insert(database.execute, key, value, size)
                 used[key_bucket(key)] += size
             _write_head(database, Head(cursor, used, Quota(quota_bytes, shares)))
-        path.rename(directory / ("records-%s.db" % (_newest_number(directory) + 1)))
+        path.rename(directory / (f"records-{_newest_number(directory) + 1}.db"))
     finally:
         path.unlink(missing_ok=True)
 

@@ -109,4 +109,4 @@ def _describe_postgresql(record: bytes) -> Iterator[tuple[str, bytes]]:
         for row in values:
             first = _FIRST_VALUE.match(row)
             age = "old row" if kind == b"delete" else "row"
-            yield "table {}, {} {}".format(text(subject), age, text(first[1]) if first else "?"), row
+            yield f"table {text(subject)}, {age} {text(first[1]) if first else '?'}", row

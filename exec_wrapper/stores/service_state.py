@@ -106,7 +106,7 @@ class JoiningStore(Protocol):
 def changed_places(labels: Iterable[str]) -> str:
     """Return a short list of files and rows, given the labels of `ServiceState.describe_update`."""
     places = list(dict.fromkeys(label.removesuffix(" (metadata)") for label in labels))
-    return ", ".join(places[:3]) + (" and %s more" % (len(places) - 3) if len(places) > 3 else "")
+    return ", ".join(places[:3]) + (f" and {len(places) - 3} more" if len(places) > 3 else "")
 
 
 class ServiceState:

@@ -142,7 +142,7 @@ class RunningContainer:
         settings["SPARE_SHIM_LAUNCH"] = str(self._launch_path)
         if environment.get("PYTHONDONTWRITEBYTECODE"):  # In a lane, compiling a read-only hook counts as a write.
             settings["PYTHONDONTWRITEBYTECODE"] = "1"
-        options = "{} {}".format(environment.get("GUNICORN_CMD_ARGS", ""), _GUNICORN_OPTIONS)
+        options = f"{environment.get('GUNICORN_CMD_ARGS', '')} {_GUNICORN_OPTIONS}"
         kept = "\t".join("{}={}".format(*item) for item in {**needed, **settings}.items())
         workers = {"WEB_CONCURRENCY": "1"} if environment.get("WEB_CONCURRENCY", "0") != "0" else {}
         return {**settings, **workers, "GUNICORN_CMD_ARGS": options.strip(), "SPARE_SHIM_KEEPS": kept}
@@ -171,7 +171,7 @@ class RunningContainer:
             raise StartFailed("the container does not listen on the HTTP port itself")
         others = companions(launch.process_id, tag)
         if others:
-            raise StartFailed("the container runs {} beside its server".format(", ".join(others)))
+            raise StartFailed(f"the container runs {', '.join(others)} beside its server")
         return launch
 
     def is_main(self, process: Process) -> bool:
@@ -183,7 +183,7 @@ class RunningContainer:
 
 def lane_description(description: Description, lane: int) -> Description:
     """Return the description with the port to which the shim moves the server of an additional lane."""
-    first, own = description.http_address, "tcp:127.0.0.1:%s" % (_LANE_PORT_BASE + lane)
+    first, own = description.http_address, f"tcp:127.0.0.1:{_LANE_PORT_BASE + lane}"
     processes = [
         replace(spec, ready_address=own) if spec.ready_address == first else spec for spec in description.processes
     ]

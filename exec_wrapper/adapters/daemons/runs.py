@@ -164,7 +164,7 @@ class Daemons:
         failure = {_VOID_TEXT: "the replicas differ, or one has not kept it"}.get(failure, failure)
         if failure:
             text = f"daemon {name} is restarted as after a crash, so a job in hand may be lost: {failure}"
-            text += " (life %s)" % (life.number // 2 + 1)
+            text += f" (life {life.number // 2 + 1})"
             _logger.warning("%s", text)
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
         return rules.ended(life, now_us, failure, own_us)

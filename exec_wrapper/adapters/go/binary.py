@@ -116,7 +116,7 @@ def _read_table(data: Data, head: int) -> list[Function]:
     names, table = head + names, head + table
     if not (head < names < table and table + 8 * count + 4 <= len(data)):
         return []
-    words = struct.unpack_from("<%sI" % (2 * count + 1), data, table)
+    words = struct.unpack_from(f"<{2 * count + 1}I", data, table)
     found = []
     for start, place, end in zip(words[::2], words[1::2], words[2::2], strict=False):
         name = names + int.from_bytes(data[table + place + 4 : table + place + 8], "little")

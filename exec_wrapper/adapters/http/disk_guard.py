@@ -48,7 +48,7 @@ class DiskGuard:
             stored_bytes = min(_size(self._stored_files()), taken_bytes)
             written_bytes = min(stored_bytes + _size(self._scratch_files()), taken_bytes)
             if written_bytes >= limit_bytes or (is_tight and free_bytes < reserve_bytes + _COPIES * stored_bytes):
-                raise DiskFull("it has written %s MiB; raise disk_mib if that is intended" % (written_bytes >> 20))
+                raise DiskFull(f"it has written {written_bytes >> 20} MiB; raise disk_mib if that is intended")
 
     def delete_scratch_files(self) -> None:
         """Delete the application's scratch files and excluded files that have changed since the request began."""

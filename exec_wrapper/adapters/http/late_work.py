@@ -84,10 +84,10 @@ class LateWork:
             # One pass can miss a thread that wakes another one, so two passes must agree.
             if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
                 if sleeps or not children.keys().isdisjoint(self._shim.writers()):
-                    raise WorkNotFinished("work in {} waits and would not end in time".format(", ".join(names)))
+                    raise WorkNotFinished(f"work in {', '.join(names)} waits and would not end in time")
                 return self._kill_daemons(children)
             if now_s > deadline_s:
-                raise WorkNotFinished("work in {} has not ended in time".format(", ".join(names)))
+                raise WorkNotFinished(f"work in {', '.join(names)} has not ended in time")
             if is_busy or threads == earlier:
                 on_wait()
                 time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))

@@ -65,7 +65,7 @@ TOO_MANY_PARKED = http.error_reply(
 RECORD_TOO_LARGE = http.error_reply(
     507,
     "call-too-large",
-    "The request, its outside calls and its changes exceed %s MiB. Nothing was changed." % (m.RECORD_BYTES_MAX >> 20),
+    f"The request, its outside calls and its changes exceed {m.RECORD_BYTES_MAX >> 20} MiB. Nothing was changed.",
 )
 NOT_SIGNED = http.error_reply(403, "not-signed", "The message is not signed with a gateway key that this image lists.")
 NOT_CURRENT = http.error_reply(403, "not-current", "The gateway's clock is more than a minute from the cell's time.")

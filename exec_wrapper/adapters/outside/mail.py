@@ -81,7 +81,7 @@ def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
             message = b"" if data is None else _with_crlf((data.replace(b"\r\n.", b"\r\n") + b"\r\n")[2:])
             rejection = _too_large(bytes_max) if data is None else submit(sender, recipients, message)
             if rejection is not None:
-                reply = "{} {}".format(451 if rejection.is_temporary else 554, " ".join(rejection.text.split()))
+                reply = f"{451 if rejection.is_temporary else 554} {' '.join(rejection.text.split())}"
             sender, recipients = None, []
         elif verb != "NOOP":
             reply = _smtp_error(verb, is_well_formed=verb == "DATA" or bool(path))
@@ -153,7 +153,7 @@ def _parse_arguments(data: bytes | None) -> tuple[dict[str, str], list[str]]:
     if any(_IGNORE_DOTS.fullmatch(name + value) for name, value in pairs):
         options["-i"] = ""
     if options.get("-b", "m") not in ("m", "s"):
-        raise getopt.GetoptError("option -b{} is not supported; `spare outbox` shows the queue".format(options["-b"]))
+        raise getopt.GetoptError(f"option -b{options['-b']} is not supported; `spare outbox` shows the queue")
     return options, addresses
 
 

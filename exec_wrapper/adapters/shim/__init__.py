@@ -304,7 +304,7 @@ class Shim:
             ("PYTHONPATH", str(PYTHON_HOOK), ":"),
             # Scripts run `node $NODE_OPTIONS`, where quotes would become part of the path.
             ("NODE_OPTIONS", ('--require="%s"' if " " in str(_HOOKS) else "--require=%s") % (_HOOKS / "node.cjs"), " "),
-            ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
+            ("RUBYOPT", f"-r{_HOOKS / 'ruby.rb'}", " "),
             ("PERL5OPT", f"-I{_HOOKS} -MSpareHook", " "),
             *([("JAVA_TOOL_OPTIONS", _JAVA_OPTIONS.read_text("ascii"), " ")] if _JAVA_OPTIONS.exists() else ()),
             # libm and Go round differently on a processor with fused multiply-add.
@@ -562,7 +562,7 @@ class Shim:
         if not process_id:
             return None
         self._page.stray_pid = 0
-        return "{} (pid {})".format(self._page.stray_program.decode(errors="replace"), process_id)
+        return f"{self._page.stray_program.decode(errors='replace')} (pid {process_id})"
 
     def hold_timers(self, is_held: bool) -> None:
         """Make threads that wake up by themselves sleep longer, or let them continue."""

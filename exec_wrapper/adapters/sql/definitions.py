@@ -157,7 +157,7 @@ class Catalogs:
             types, local = dict(listed), LOCAL_COLUMNS.get(name, {})
             shared = [column for column in types if column not in local]
             printed = [_PRINTED.get(types[column], "%s::text") % column for column in shared]
-            image = "to_json(ARRAY[{}])::text".format(",".join(printed))
+            image = f"to_json(ARRAY[{','.join(printed)}])::text"
             image = image.replace("indisvalid", _IS_VALID)
             # IS TRUE keeps the planner from preferring an index to the places.
             rows = f"FROM {name} WHERE ({_FILTERS.get(name) or _OF_CLIENTS.format(shared[0])}) IS TRUE"
@@ -167,14 +167,14 @@ class Catalogs:
             returned = ",".join(column + "::text" for column in (shared[0], *local))
             selects.append(f"SELECT '{name}', {image} {rows}")
             self.columns[name], self._names[str(oid)] = shared, name
-            self._reads[name] = "SELECT ctid, {}, {} {}".format(image, _DETAILS.get(name, "NULL"), rows)
+            self._reads[name] = f"SELECT ctid, {image}, {_DETAILS.get(name, 'NULL')} {rows}"
             self._statements[name] = (
                 f"DELETE FROM {name} WHERE ctid = ANY ($1::tid[]) RETURNING {returned}",
                 "INSERT INTO {} ({}) SELECT {} FROM jsonb_array_elements($1) r RETURNING {}".format(
                     name, ",".join(written), ",".join(values), image
                 ),
             )
-        self._read_all = "({}) UNION ALL {}".format(_REQUIREMENTS, " UNION ALL ".join(selects))
+        self._read_all = f"({_REQUIREMENTS}) UNION ALL {' UNION ALL '.join(selects)}"
 
     def read(self) -> Definitions:
         """Return the current definitions, without relying on an earlier read."""

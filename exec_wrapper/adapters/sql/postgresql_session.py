@@ -203,7 +203,7 @@ class SqlSession(Session):
         """
         if statement not in self._look_ups:  # The shim recognizes the name; see preload/catalogs.c.
             self.query(f"PREPARE look_up_{len(self._look_ups)} AS {statement}")
-            marks = "({})".format(",".join(["%s"] * len(arguments))) if arguments else ""
+            marks = f"({','.join(['%s'] * len(arguments))})" if arguments else ""
             self._look_ups[statement] = f"EXECUTE look_up_{len(self._look_ups)} {marks}"
         values = [
             "{{{}}}".format(",".join(map('"{}"'.format, item))) if isinstance(item, list) else item
@@ -391,7 +391,7 @@ class SqlSession(Session):
         else:
             locked = self._delete_unlocked(name, gone) if gone else []
             updated, new = (new, []) if locked and is_whole and len(new) == 1 else ([], new)
-            condition = "{} = {}".format(table.image(table.columns), self._literal(b"".join(locked[:1]).decode()))
+            condition = f"{table.image(table.columns)} = {self._literal(b''.join(locked[:1]).decode())}"
             if updated and self.query(f"SELECT count(*) FROM ONLY {name} t WHERE {condition}") != [(1,)]:
                 updated = []
         if len(updated) != len(locked):
@@ -566,9 +566,7 @@ class SqlSession(Session):
     def missing_values(self, oids: Collection[int]) -> dict[str, bytes]:
         """For those of the tables that have any, return a row of the values that added columns have in older rows."""
         return {
-            self._names[oid]: self.query("SELECT ROW({})::text".format(",".join(map(self._literal, values))))[0][
-                0
-            ].encode()
+            self._names[oid]: self.query(f"SELECT ROW({','.join(map(self._literal, values))})::text")[0][0].encode()
             for oid, values in self._look_up_tables(_MISSING_VALUES, oids)
         }
 

@@ -171,7 +171,7 @@ class SqlStore(BaseStore[SqlSession]):
                 self.hand_over(used, NO_PROXY)
         change, self._prepared = self._prepared, None
         if change is None:
-            raise UnsupportedChange("only a client of the front can change more than %s MiB" % (PART_BYTES >> 20))
+            raise UnsupportedChange(f"only a client of the front can change more than {PART_BYTES >> 20} MiB")
         return change
 
     def defer(self, update: bytes) -> None:
@@ -379,9 +379,9 @@ class SqlStore(BaseStore[SqlSession]):
 
         If replicas differ on that result, the request is void and can be repeated, instead of being disputed.
         """
-        value = "%s,true" % (1 + int.from_bytes(digest[:7], "big"))
+        value = f"{1 + int.from_bytes(digest[:7], 'big')},true"
         if commits := self.commits():
-            value = "%s,true" % ((commits - 1) * _ONE_COMMIT + (int.from_bytes(digest[:4], "big") or 1))
+            value = f"{(commits - 1) * _ONE_COMMIT + (int.from_bytes(digest[:4], 'big') or 1)},true"
         self._included = {RESULT: value}
 
     def postpone(self) -> None:

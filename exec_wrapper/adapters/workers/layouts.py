@@ -87,9 +87,9 @@ def title(worker: Worker, job: bytes) -> str:
     if worker.preset == RQ:
         return job.decode(errors="replace")
     if worker.preset == CELERY:
-        return "{} {}".format(_text(job, "headers", "task"), _text(job, "headers", "id"))
+        return f"{_text(job, 'headers', 'task')} {_text(job, 'headers', 'id')}"
     if worker.preset == SIDEKIQ:
-        return "{} {}".format(_text(job, "wrapped") or _text(job, "class"), _text(job, "jid"))
+        return f"{_text(job, 'wrapped') or _text(job, 'class')} {_text(job, 'jid')}"
     return ""
 
 

@@ -217,7 +217,7 @@ class Table(NamedTuple):
 
     def image(self, columns: Sequence[str]) -> str:
         """Return SQL for the exact text of these columns of the row `t`."""
-        return "ROW({})::text".format(",".join(self.printers.get(column, "t." + column) for column in columns))
+        return f"ROW({','.join(self.printers.get(column, 't.' + column) for column in columns)})::text"
 
 
 class SequenceInfo(NamedTuple):

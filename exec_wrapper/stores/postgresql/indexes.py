@@ -87,7 +87,7 @@ def _has_keys(
             key + (" IS NULL" if pattern[at] else f" {operator} spare_keys.k{at}")
             for at, (key, operator) in enumerate(keys)
         )
-        search = "SELECT FROM ONLY {} WHERE {} AND {} OFFSET 0".format(name, predicate, " AND ".join(conditions))
+        search = f"SELECT FROM ONLY {name} WHERE {predicate} AND {' AND '.join(conditions)} OFFSET 0"
         missing_keys = f"SELECT 1 FROM {computed} WHERE {nulls} = ARRAY{pattern} AND NOT EXISTS ({search})"
         if session.query(missing_keys):
             return False

@@ -366,7 +366,7 @@ class Session:
         """Yield the rows whose text is not the one that the server prints."""
         table = self._table(name)
         if columns := list(table.printers):
-            yield from self.select_rows(name, "{} <> {}".format(table.image(columns), _image("t", columns)))
+            yield from self.select_rows(name, f"{table.image(columns)} <> {_image('t', columns)}")
 
     def reads_back(self, name: str, rows: list[bytes]) -> bool:
         """Return whether the server turns the text of each row into a value that has the same text."""
@@ -378,7 +378,7 @@ class Session:
         try:
             with self.transaction(), self._suspending(table.domain_suspensions):
                 self.query(_REDUCE_STACK)
-                select = "SELECT %s FROM " % (_DIGEST % table.image(table.columns))
+                select = f"SELECT {_DIGEST % table.image(table.columns)} FROM "
                 read = [row[0] for batch in batches(rows) for row in self.query(select + self.given(name, batch, "t"))]
         except psycopg2.Error as error:
             if is_operating_error(error):
@@ -631,7 +631,7 @@ class Session:
             # Release 0.2.0 computed generated columns again, so its updates can name other values than were stored.
             # Those of releases up to 0.3.0 have the server's own text of each value.
             image = _image("t", [column for column in table.columns if column not in table.generated_columns])
-            images = self._stream("SELECT {} FROM {}".format(image, self.given(name, missing, "t")))
+            images = self._stream(f"SELECT {image} FROM {self.given(name, missing, 't')}")
             missing = self._delete_images(name, image, list(images))
         return len(missing)
 

@@ -51,7 +51,7 @@ class LogChecksums:
 
     def _check(self) -> Check:
         self.extend()
-        message = "%s is damaged, or it or one of its files is missing" % (self._directory / _MANIFEST)
+        message = f"{self._directory / _MANIFEST} is damaged, or it or one of its files is missing"
         yield from confirm(self._find_wrong_manifest, message)
         checks = {path: _check_base(path) for path in self._directory.glob("appendonly.aof.*.rdb")}
         for name, (size, checksum) in self._files.items():

@@ -62,7 +62,7 @@ def parse_command(data: bytearray, start: int) -> tuple[list[bytes], int] | None
             return None
         end = position + _length(line, b"$")
         if end - start > COMMAND_BYTES_MAX:
-            raise CommandFailed("ERR Protocol error: a command has more than %s MiB" % (COMMAND_BYTES_MAX >> 20))
+            raise CommandFailed(f"ERR Protocol error: a command has more than {COMMAND_BYTES_MAX >> 20} MiB")
         if end + 2 > len(data):
             return None
         command.append(bytes(data[position:end]))
