@@ -448,7 +448,8 @@ class Session:
 
     def reindex(self, name: str, index: int) -> bool:
         """Build an index of a table that is `suspended`. Return False if that fails for its rows."""
-        return self._attempt_rebuild(name, "REINDEX INDEX {}".format(self.query(f"SELECT {index}::regclass::text")[0]))
+        index_name = self.query(f"SELECT {index}::regclass::text")[0][0]
+        return self._attempt_rebuild(name, f"REINDEX INDEX {index_name}")
 
     def given(self, name: str, rows: list[bytes], alias: str = "given") -> str:
         """Return rows as an item of a FROM list, which is valid until the next call."""
