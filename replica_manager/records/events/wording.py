@@ -13,7 +13,7 @@ from typing import Any
 
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
 from replica_manager.protocol.status import Renewal
-from replica_manager.records.events.catalog import KINDS, OWN_TEXT
+lazy from replica_manager.records.events.catalog import KINDS, OWN_TEXT
 
 _STATES = {"not_serving": "not serving", "learning": "joining", "returning": "catching up after a restart"}
 _WORDS: Mapping[str, Mapping[str, str]] = {
