@@ -80,8 +80,7 @@ groups:
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#degraded'
 
       # The counter spare_alarms_total misses an alarm that ends the process or comes before the server serves, and only
-      # servers of mode spare have it. The age survives a restart, but members of release 0.2.0 lack it. Drills raise no
-      # alarms.
+      # servers of mode spare have it. The age survives a restart, but needs a writable disk. Drills raise no alarms.
       - alert: SpareDomainConvicted
         expr: |
           count by (cell) (

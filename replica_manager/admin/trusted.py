@@ -84,7 +84,7 @@ def latest_dispute(config: Config, timeout_s: float) -> int:
     """Return the highest sequence number that a running server knows to be disputed."""
     if listed := list_disputes(config, 1, timeout_s):
         return listed[0].sequence
-    # Servers of release 0.1.0 keep no evidence, but log disputes.
+    # A dispute of which no server has evidence is still in the event logs.
     query = EventQuery(EVENTS_AT_ONCE_MAX, ["manager_started", "vote_diverged", "vote_contradicts", "request_disputed"])
     latest: dict[int, int] = {}
     for event in read_events(config, [server.id for server in config.server], query):

@@ -21,7 +21,7 @@ from replica_manager.protocol.identifiers import DomainId, domain_id, generation
 
 KEY = b"core/d"
 DAMAGE_KEY = b"core/x"
-"""The last domain that was found damaged, a space, and the reason. Earlier releases ignore this record."""
+"""The last domain that was found damaged, a space, and the reason."""
 BOOT_DOUBLINGS_MAX = 8
 STEADY_FACTOR = 10
 """A domain that has run for this many election timeouts counts as healthy again."""

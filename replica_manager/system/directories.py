@@ -6,7 +6,7 @@ lazy import hashlib
 
 DATA_VARIABLE = "SPARE_DATA_DIR"
 LOCAL = Path("var")
-"""The data directory of a source checkout, and of release 0.1.0 in any working directory."""
+"""The data directory of a source checkout, and of any working directory in which it is already in use."""
 _LOCAL_CONTENT = ("images", "demo", "chaos", "bench")
 
 

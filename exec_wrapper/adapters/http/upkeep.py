@@ -48,7 +48,6 @@ _logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 _NOTICES_MAX = 64
-"""A manager of an earlier release never asks for them."""
 _ERROR_REPLIES = {
     UnsupportedChange: http.UNSUPPORTED,
     WriteRefused: http.UNSUPPORTED,
@@ -324,7 +323,7 @@ class Upkeep:
                 "lock file in state_exclude"
             )
             self.notices.append(Notice(BACKGROUND_SKIPPED, text))
-            # Earlier releases have served other services with such a file, which may be a log.
+            # In other services, such a file may be a log.
             if is_held and self._has_go_server:
                 raise WriteRefused(text)
 

@@ -172,9 +172,9 @@ class DomainWatch:
         """Whether the oldest unanswered read has exceeded the execution limit.
 
         Only the oldest is timed. Otherwise many slow reads would add up to a timeout, and any client could have correct
-        domains stopped. It may still be waiting for a lane: an adapter may have fewer ready than it announces, and a
-        wrapper of release 0.2.0 lets later reads take them. Each answer to a later read therefore restarts the time, up
-        to one limit per lane in all (docs/internals/rules.md, R5).
+        domains stopped. It may still be waiting for a lane: an adapter may have fewer ready than it announces. Each
+        answer to a later read therefore restarts the time, up to one limit per lane in all
+        (docs/internals/rules.md, R5).
         """
         waiting, limit_ms = self._waiting[feed.domain], self._settings.execution_limit_ms
         read, answered_count = next(iter(feed.reading)), feed.answered_read_count

@@ -243,7 +243,7 @@ class ProactiveRecovery:
         if not renewal.is_leaving or successor is None or successor.power is Power.GONE:
             return
         if successor.confirmed >= renewal.switched_at - 1:
-            # Do not reword: `benchmarks.recovery.phases` matches the prefix "replaced by ", also in release 0.1.0.
+            # Do not reword: `benchmarks.recovery.phases` matches the prefix "replaced by ".
             retired, reason = renewal.old, f"replaced by {renewal.successor}"
         elif now_ms - self._seen_ms >= self._settings.timeout_ms:
             # Keep the old domain and retire the successor. Otherwise this recovery would never end, and a cell that

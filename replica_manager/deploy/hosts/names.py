@@ -1,6 +1,6 @@
 """The paths, units and ports of one cell on its hosts. Several cells can share a host, because all of these differ.
 
-Each cell on a host has another *slot*, the number in `[cell] slot`. Slot 0 has the names of release 0.2.0. Every newer
+Each cell on a host has another *slot*, the number in `[cell] slot`. Slot 0 has the plain names. Every other
 unit is a template whose instance is the cell's name. It sets `SPARE_CELL_NAME=%i`, from which `/usr/bin/spare` finds
 the cell's release and its cell file.
 """

@@ -10,7 +10,7 @@ because each statement must win back the interpreter lock. Truncated rows are de
 truncate at the same entry, so one large deletion would stop the cell. The lock is exclusive, so a running member's log
 cannot be inspected.
 
-Each record has a CRC-32 and a serial number, in columns that release 0.1.0 ignores. The last number is also kept in
+Each record has a CRC-32 and a serial number, unless release 0.1.0 has stored it. The last number is also kept in
 `agreement.db-tail`, because SQLite silently drops the end of a damaged write-ahead file. Witnesses track the other
 members' progress too, because a restored server and a witness would form a majority. `--without` with `--accept-loss`
 forks the history on purpose, so no other member may keep its log. See rules S4, S7 and S8.

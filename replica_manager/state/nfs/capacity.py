@@ -28,8 +28,8 @@ def require_room_for_quota(config: Config, quota_bytes: int, report: Reporter) -
     """Raise `ServiceError` unless the quota fits each image that the cell runs, and each that its file names.
 
     A server that has lost its disk boots the latter, whatever the others run. For those, a quota that does not rise
-    adds no risk, and gets only a warning. So does any quota of an NFS site, because scripts for 0.4.0 raise it
-    without changing the cell file.
+    adds no risk, and gets only a warning. So does any quota of an NFS site, which scripts may raise without
+    changing the cell file.
     """
     if runs_command(config):
         return
