@@ -23,8 +23,6 @@ from replica_manager.admin.commands import (
     send_command,
 )
 from replica_manager.admin.connections import connect
-from replica_manager.admin.disputes.collection import list_disputes
-from replica_manager.admin.events.reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Control, OutboxAction, Resolution
@@ -35,6 +33,8 @@ from replica_manager.protocol.status import NO_STATUS, EndedRecovery, Recovery, 
 from replica_manager.records.events.wording import renewal_text
 from replica_manager.records.processes import Reporter
 from replica_manager.system.host_load import LoadTimer
+lazy from replica_manager.admin.disputes.collection import list_disputes
+lazy from replica_manager.admin.events.reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
 
 POLL_S = 0.3
 PARTS_REPORT_S = 10.0

@@ -1,14 +1,14 @@
 """The root command: finds subcommands, imports them on demand, and turns exceptions into messages and exit codes."""
 
 import contextlib
-import difflib
 import importlib
 import os
 import signal
 import sys
-import traceback
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
+lazy import difflib
+lazy import traceback
 lazy from importlib.metadata import EntryPoint, entry_points
 
 import click
