@@ -4,6 +4,7 @@ MODULE is imported first, unless it is empty. With ERROR, the job is not run, bu
 """
 
 import importlib
+import inspect
 import os
 import sys
 
@@ -40,7 +41,9 @@ def main(module: str, error: str = "") -> None:
     if job.is_failed:  # The operator has taken it from the dead list.
         queue.failed_job_registry.remove(job)
     is_retried_by_rq = bool(job.retries_left)
-    if not worker.perform_job(job, queue) and not is_retried_by_rq:
+    needs_execution = "execution" in inspect.signature(worker.perform_job).parameters  # As in RQ 3.
+    execution = [worker.prepare_execution(job)] if needs_execution else []
+    if not worker.perform_job(job, queue, *execution) and not is_retried_by_rq:
         sys.exit(" ".join("".join(errors).split()) or "the job has failed")
     clean_registries(queue)
 
