@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -38,13 +39,15 @@ def place() -> Iterator[Path]:
 
 
 def build_with_release_0_3_0(tree: Path, catalog: Catalog) -> None:
-    """Install that release as its users did, with Debian's Python and its own locks."""
+    """Install that release as its users did, with Debian's Python. A build needs no libvirt."""
     run = functools.partial(subprocess.run, check=True)
     run(["git", "clone", "--quiet", "--no-checkout", "--shared", PROJECT_ROOT, tree])
     run(["git", "checkout", "--quiet", COMMIT_OF_0_3_0], cwd=tree)
     run(["/usr/bin/python3", "-m", "venv", "--without-pip", ".venv"], cwd=tree)
     python = tree / ".venv/bin/python"
-    run([sys.executable, "-Im", "pip", f"--python={python}", "install", "-qr", "packaging/locks/run.txt"], cwd=tree)
+    required = tomllib.loads((tree / "pyproject.toml").read_text())["project"]["dependencies"]
+    libraries = [one for one in required if not one.startswith("libvirt")]
+    run([sys.executable, "-Im", "pip", f"--python={python}", "install", "--quiet", "--no-compile", *libraries])
     run([python, "-m", "replica_manager", "init", "site", "--service", SERVICE], cwd=tree)
     run([python, "-m", "replica_manager", "image", "build", "site", "--directory", catalog.directory], cwd=tree)
 
@@ -70,7 +73,8 @@ def test_the_old_image_dumps_its_backup_and_a_rebuilt_one_serves_it(place: Path)
     assert not Path(cell.config.cell.state_dir).exists()
     succeeds("image", "verify")
     succeeds("service", "dump", "--from", "backup.state", "dump")
-    assert (place / "dump/postgresql.sql").read_text().count("\tNote ") == 45
+    dump = (place / "dump/postgresql.sql").read_text()
+    assert [number for number in range(60) if f"\tNote {number}\t" in dump] == list(range(1, 46))
 
     site = open_site(SERVICE, catalog)
     assert f"spare.release={release()}" in site.build(catalog).cmdline.split()
