@@ -169,7 +169,7 @@ def change_pairing(config: Config, *, epoch_min: int = 0, **changes: Any) -> Agr
         if signed_epoch < now.epoch:
             give_command(config, now, Reconfigure(now.successor(pairing=wanted)))
             signed_epoch = now.epoch
-    handovers = signing_files.read_trust(directory, signing_files.read_membership(directory)).handovers
+    handovers = signing_files.read_trust(directory, signing_files.read_membership(directory))
     if len(handovers) < now.epoch:
         raise StandbyError(f"the handover cannot be stored in {directory}", "make it writable, and repeat the command")
     return handovers[-1].state if handovers else AgreementState(now)
