@@ -63,7 +63,7 @@ class Premises:
             case "use_images":
                 self.edit("[service]\n", '[service]\nimage = "list"\n')
                 self.edit('"--directory"', '"{program}", "--directory"')
-                self.edit("[standby]\n", "[recovery]\nproving_votes = 2\n[standby]\n")
+                self.edit("[recovery]\n", "[recovery]\nproving_votes = 2\n")
             case "use_no_repository":
                 self._cell.file.write_text(re.sub(r"\[backup\][^[]*", "", self._cell.file.read_text()))
         self.reload(self.home)

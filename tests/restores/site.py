@@ -27,7 +27,7 @@ class Site(LiveCell):
         super().__init__(
             directory,
             UNSUPERVISED,
-            backup + "[standby]\nlag_alarm_s = 3\n",
+            backup + "[recovery]\ninterval_s = 0\n[standby]\nlag_alarm_s = 3\n",
             service_lines=lines,
             crash_ms=15_000,
             mode=mode,
