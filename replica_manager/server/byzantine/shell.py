@@ -7,7 +7,7 @@ from typing import Any
 
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import Membership, client_name_of
-from agreement.pbft.messages import AskVotes, Handover, LastVotes
+from agreement.pbft.messages import Handover
 from agreement.pbft.output import TpmAnswer
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from replica_manager.byzantine.client_messages import Reads, ReadsRefused, ToServer
@@ -246,8 +246,6 @@ class ByzantineServer:
         links = self.links
         for server, message in output.sends:
             links.send(client_name_of(server), message)
-            if isinstance(message, AskVotes) and links.is_of_version_1(server):  # It can never answer.
-                self.core.receive(server, LastVotes(message.epoch), monotonic_ms())
         for server in output.offenders:
             links.shut_out(client_name_of(server), "it sent a message that no correct server sends")
         if output.offer is not None:
