@@ -143,7 +143,7 @@ def _add_libraries(tree: Tree, bundled: list[metadata.Distribution]) -> None:
     for distribution in bundled:
         for file in distribution.files or ():
             if file.parts[0] != ".." and file.suffix not in UNUSED_SUFFIXES:
-                tree.write(tree.libraries / file, file.read_binary())
+                tree.write(tree.libraries / file, interpreter.without_prefix(file.read_binary()))
 
 
 def _library_packages(tree: Tree, binaries: list[Path]) -> str:

@@ -42,7 +42,7 @@ def files() -> Iterator[tuple[str, bytes]]:
     sources |= {str(path.relative_to(_PREFIX)): path for path in _SOURCE.rglob("*") if _is_used(path)}
     sources |= _own_libraries([sources[PROGRAM], *(path for path in sources.values() if path.suffix == ".so")])
     for name, path in sources.items():
-        yield name, _without_prefix(path.read_bytes())
+        yield name, without_prefix(path.read_bytes())
     yield "pyvenv.cfg", b"include-system-site-packages = false\n"  # also hides the packages in a user's home
 
 
@@ -70,6 +70,15 @@ def relocate(directory: Path) -> list[Path]:
     return binaries
 
 
+def without_prefix(content: bytes) -> bytes:
+    """Replace the place of this Python with /usr, padded with slashes so that nothing in a binary moves.
+
+    On a host, any user might own that place, and OpenSSL would load its configuration and its modules from there.
+    """
+    places = b"|".join(re.escape(bytes(path)) for path in (_PREFIX, Path(sys.base_prefix)))
+    return re.sub(rb"(?:%b)(?![\w.-])" % places, lambda found: b"/usr".ljust(len(found[0]), b"/"), content)
+
+
 def _is_used(path: Path) -> bool:
     top = Path(*path.relative_to(_SOURCE).parts[: 2 if path.parent.name == "lib-dynload" else 1])
     return path.is_file() and path.suffix != ".pyc" and not any(map(top.match, _UNUSED))
@@ -79,15 +88,6 @@ def _own_libraries(binaries: list[Path]) -> dict[str, Path]:
     needed = (Path(path) for path in re.findall(r"=> (/.*) \(0x", run("ldd", *binaries)))
     own = (path for path in needed if path.parent.resolve() == _PREFIX / "lib")
     return {f"lib/{path.name}": path for path in own if any(map(path.match, _OWN_LIBRARIES))}
-
-
-def _without_prefix(content: bytes) -> bytes:
-    """Replace the place of this Python with /usr, padded with slashes so that nothing in a binary moves.
-
-    On a host, any user might own that place, and OpenSSL would load its configuration and its modules from there.
-    """
-    places = b"|".join(re.escape(bytes(path)) for path in (_PREFIX, Path(sys.base_prefix)))
-    return re.sub(rb"(?:%b)(?![\w.-])" % places, lambda found: b"/usr".ljust(len(found[0]), b"/"), content)
 
 
 def _refusal(reason: str) -> click.ClickException:

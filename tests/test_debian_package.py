@@ -49,10 +49,10 @@ def root(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 @pytest.mark.needs("lintian")
-def test_lintian_finds_no_error_but_two_embedded_libraries(package: Path) -> None:
-    found = output("lintian", "--allow-root", "--no-cfg", "--show-overrides", "--fail-on", "error", package)
-    overridden = re.findall(r"(?m)^O: \S+ (\S+ \S+)", found)
-    assert set(overridden) <= {"embedded-library expat", "embedded-library libyaml"}
+def test_lintian_finds_no_error_but_two_embedded_libraries(package: Path, root: Path) -> None:
+    output("lintian", "--allow-root", "--no-cfg", "--fail-on", "error", package)
+    overrides = (root / "usr/share/lintian/overrides/spare-replication").read_text()
+    assert set(re.findall(r"(?m)^[^#\[\n]+", overrides)) == {"embedded-library expat ", "embedded-library libyaml "}
 
 
 def test_the_code_runs_on_its_own_python_and_has_the_version_of_the_package(package: Path, root: Path) -> None:
@@ -79,12 +79,14 @@ def test_the_package_reads_yaml_and_has_pip_for_the_libraries_of_an_image(root: 
     assert str(root) in output(root / PYTHON, "-IBm", "pip", "--version")
 
 
-def test_a_python_with_another_layout_is_refused(tmp_path: Path) -> None:
+@pytest.mark.long
+@pytest.mark.needs(*BUILD_TOOLS)
+def test_a_python_whose_copy_does_not_run_is_refused(tmp_path: Path) -> None:
     program = f"import runpy, sys; sys.base_prefix = '/other'; runpy.run_path({str(BUILD)!r}, run_name='__main__')"
     command = [sys.executable, "-c", program, "--output", tmp_path]
     done = subprocess.run(command, cwd=BUILD.parent, capture_output=True, text=True, check=False)
     assert (done.returncode, list(tmp_path.iterdir())) == (1, [])
-    assert "the Python in /other cannot be bundled, because its standard library is in " in done.stderr
+    assert "the Python in /other cannot be bundled, because a copy does not run" in done.stderr
 
 
 @pytest.mark.long
@@ -177,7 +179,7 @@ def test_a_release_candidate_has_a_tilde_only_in_its_debian_version(tmp_path: Pa
 
 def test_the_manual_has_the_programs_of_the_tutorial(root: Path) -> None:
     manual = root / "usr/share/doc/spare-replication"
-    assert (manual / "runbook.md").is_file()
+    assert (manual / "operate/runbook.md").is_file()
     assert {path.name for path in manual.rglob("*.py")} == {"client.py", "notes.py", "migrate.py", "shop.py"}
 
 
