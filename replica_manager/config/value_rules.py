@@ -16,10 +16,8 @@ from replica_manager.config.backup_rules import check_backup
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
-from replica_manager.protocol.image_sets import DIVERSITY_SINCE
-from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
 from replica_manager.protocol.modes import mode_of
-from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT, FRAGMENTS_SINCE
+from replica_manager.protocol.version import FLOOR_VERSION
 
 FRAME_HEADER_BYTES = 4096
 """Allowance for the fixed fields of a frame. It is generous, so that a format change cannot invalidate a file."""
@@ -62,6 +60,7 @@ _VARIABLE = re.compile(r"\$\{?[A-Za-z_]\w*\}?|%[A-Za-z_]{2,}%")
 def check_values(config: Config, report: Report) -> None:
     """Report values of the complete configuration `config` that contradict each other."""
     _check_mode(config, report)
+    _check_protocol_version(config, report)
     _check_determinism(config, report)
     _check_driver(config, report)
     _check_second_images(config, report)
@@ -97,6 +96,13 @@ def _check_mode(config: Config, report: Report) -> None:
             report.error(path, message, "remove this key", uses=(MODE,))
 
 
+def _check_protocol_version(config: Config, report: Report) -> None:
+    """The schema allows lower values, because the stored settings of a former release may have one."""
+    if config.cell.max_protocol_version < FLOOR_VERSION:
+        message = f"this release cannot run a cell below protocol version {FLOOR_VERSION}"
+        report.error(("cell", "max_protocol_version"), message, f"remove this key, or set it to {FLOOR_VERSION}")
+
+
 def _check_determinism(config: Config, report: Report) -> None:
     path: KeyPath = ("service", "determinism")
     interval: KeyPath = ("recovery", "dissent_interval_s")
@@ -107,9 +113,6 @@ def _check_determinism(config: Config, report: Report) -> None:
             )
     elif mode_of(config.cell.mode, config.cell.f).is_baseline:
         report.error(path, '"best-effort" needs mode = "spare"', 'set determinism = "strict"', uses=(MODE,))
-    elif config.cell.max_protocol_version < FIRST_VERSION_OF_SETTLEMENT:
-        message = f'determinism = "best-effort" needs protocol version {FIRST_VERSION_OF_SETTLEMENT}'
-        report.error(("cell", "max_protocol_version"), message, "remove this key", uses=(path,))
 
 
 def _check_second_images(config: Config, report: Report) -> None:
@@ -121,9 +124,6 @@ def _check_second_images(config: Config, report: Report) -> None:
         if config.cell.mode != "spare":
             message = f'with mode = "{config.cell.mode}", a server has only one domain'
             report.error(path, message, "remove the key, and give each server its own `image`", uses=(MODE,))
-        elif config.cell.max_protocol_version < DIVERSITY_SINCE:
-            message = f"two images on one server need protocol version {DIVERSITY_SINCE}"
-            report.error(path, message, "remove `max_protocol_version` from [cell]")
         elif not server.image:
             report.error(path, "the server has no first image", "set `image` here or in [service]")
         elif command and not any("{program}" in word for word in command):
@@ -350,7 +350,7 @@ def _at_most(config: Config, report: Report, path: tuple[str, str], bound_path: 
 def check_request_size(config: Config, report: Report) -> None:
     """Report a `request_bytes_max` that another limit makes unusable."""
     limits, path = config.limits, ("limits", "request_bytes_max")
-    size, unfragmented = limits.request_bytes_max, UNFRAGMENTED_BYTES_MAX
+    size = limits.request_bytes_max
     if size > REQUEST_BYTES_LIMIT:
         report.error(path, f"{size} bytes exceeds the maximum request size", f"set it to at most {REQUEST_BYTES_LIMIT}")
     elif size > limits.spool_bytes_max:
@@ -358,10 +358,6 @@ def check_request_size(config: Config, report: Report) -> None:
         report.error(
             path, message, "raise that limit, or remove it to use the default", uses=(("limits", "spool_bytes_max"),)
         )
-    elif size > unfragmented and config.cell.max_protocol_version < FRAGMENTS_SINCE and report.is_given(path):
-        version = config.cell.max_protocol_version
-        message = f"requests above {unfragmented} bytes are refused while max_protocol_version = {version}"
-        report.warning(path, message, f"they need protocol version {FRAGMENTS_SINCE}")
 
 
 def network_problem(text: str) -> str:

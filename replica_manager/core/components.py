@@ -204,7 +204,7 @@ class Components:
         )
         self.values = ValueExchange(server, cell, requests, feeds, self.membership.learners, resend_timeout_ms)
         self.lag_monitor = LagMonitor(server, settings.lag, cell, requests)
-        self.upgrade = VersionUpgrade(server, settings.witness_count, settings.newest_version, cell)
+        self.upgrade = VersionUpgrade(server, settings.witness_count, settings.newest_version, cell, run_id)
 
         # Unordered reads, and the frames of the local domains.
         self.reads = ReadOrigin(

@@ -36,7 +36,6 @@ from replica_manager.protocol.large_values import (
     encode_in_parts,
     view_of,
 )
-from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +103,6 @@ class Fragmenter:
 
     def route(self, proposals: list[bytes], large: Sequence[CellEntry] = ()) -> list[bytes]:
         """Queue the entries that cannot be proposed directly, and return the entries and fragments to propose now."""
-        if self._cell.version < FRAGMENTS_SINCE:
-            return proposals + [encode_entry(entry) for entry in large]
         direct = []
         for payload in proposals:
             if len(payload) <= self._settings.entry_bytes_max and not (self.queue and self._has_to_wait(payload)):
@@ -165,4 +162,4 @@ class Fragmenter:
 
 
 def _keeps_order(payload: bytes) -> bool:
-    return payload[TAG_BYTE] > NEWEST_TAG_OF_VERSION[FRAGMENTS_SINCE - 1]
+    return payload[TAG_BYTE] > NEWEST_TAG_OF_VERSION[2]

@@ -19,7 +19,7 @@ from replica_manager.core.cell.entries import (
     TAG_BYTE,
     CellEntry,
     encode_entry,
-    is_known_to,
+    raises_version,
 )
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.transitions.images import awaits_images
@@ -44,7 +44,7 @@ from replica_manager.protocol.peer_messages import ManagerMessage, Part, Positio
 from replica_manager.protocol.reasons import BOOT_FAILED
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import FRAGMENTS_SINCE
+from replica_manager.protocol.version import FLOOR_VERSION
 
 REST_MS = 250
 """The interval of periodic work while nothing is awaited."""
@@ -166,9 +166,9 @@ class ManagerCore:
         parts = self.parts
         if payload[TAG_BYTE] == FRAGMENT_TAG:
             parts.fragmenter.on_refused()
-        elif is_known_to(self.cell.version, payload):
+        elif not raises_version(payload):
             parts.gate.on_refused(payload, parts.output)
-        # Any other entry raises the protocol version. It is proposed again as long as all members are reachable.
+        # `VersionUpgrade` decides anew whether to raise the protocol version.
 
     def expect_replay(self, sequence: int) -> None:
         """Note that this server's stored log is decided through `sequence`. Call this before the first `deliver`."""
@@ -461,18 +461,24 @@ class ManagerCore:
             output.proposals = self._image_wait.pass_on(output.proposals)
         version = self.cell.version
         # This runs several times per request, so the conditions below avoid calls that would do nothing.
-        newest_tag = NEWEST_TAG_OF_VERSION[version]
+        newest_tag = NEWEST_TAG_OF_VERSION[max(version, FLOOR_VERSION)]
         for payload in output.proposals:
             assert payload[TAG_BYTE] <= newest_tag, f"V2: an entry is too new for version {version}"
-        if parts.upgrade.common > version and parts.membership.member_state is MemberState.SERVING:
+        if parts.upgrade.common > version >= FLOOR_VERSION and parts.membership.member_state is MemberState.SERVING:
             parts.upgrade.maybe_raise(parts.now_ms, output)
+        if output.proposals and parts.gate.deferred:
+            parts.gate.release_deferred(output)
+        if version < FLOOR_VERSION:
+            output.proposals += map(encode_entry, output.large_proposals)
+            output.large_proposals = []
+            parts.upgrade.reach_floor(parts.now_ms, parts.membership.member_state, output)
+        elif parts.upgrade.held:
+            parts.upgrade.release(output)
         if output.proposals:
-            if parts.gate.deferred:
-                parts.gate.release_deferred(output)
             parts.membership.relay(output)
         if output.proposals or output.large_proposals or parts.fragmenter.queue:
             output.proposals = parts.fragmenter.route(output.proposals, output.large_proposals)
-        if output.sends and version >= FRAGMENTS_SINCE:
+        if output.sends:
             parts.transfer.divert(parts.now_ms, output)
         return output
 

@@ -53,7 +53,6 @@ class Kind(enum.StrEnum):
     WRITES_LOST = "writes_lost"
     WRITES_REFUSED = "writes_refused"
     VERSION_HELD_BACK = "version_held_back"
-    VERSION_DEFECTS = "version_defects"
     EMULATION = "emulation"
     HOST_WARNING = "host_warning"
     CLOCK_SKEW = "clock_skew"

@@ -12,8 +12,6 @@ from agreement.identifiers import MemberId
 from replica_manager.protocol.health import Condition, Effect, Kind
 from replica_manager.protocol.identifiers import member_name
 
-MAINTENANCE_SINCE = 4
-"""The first link version on which `Maintenance` is sent."""
 REST_FACTOR = 4
 """A member earns back one second of maintenance in this many seconds without any."""
 

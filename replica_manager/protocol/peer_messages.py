@@ -14,8 +14,6 @@ from replica_manager.protocol.maintenance import Maintenance as Maintenance
 from replica_manager.protocol.member_state import NOT_SYNCED as NOT_SYNCED
 
 DIGEST_BYTES = 32
-LINKS_SINCE = 3
-"""The first link version on which `Links` is sent."""
 
 
 class _PeerMessage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -122,7 +120,7 @@ class Relay(_PeerMessage, frozen=True, tag=49):
 
 
 class Returned(_PeerMessage, frozen=True, tag=50):
-    """How many of the sender's domains have booted from their disks in a cell restart; from version 2 on."""
+    """How many of the sender's domains have booted from their disks in a cell restart."""
 
     back: int
     """Number of domains that are back."""
@@ -131,7 +129,7 @@ class Returned(_PeerMessage, frozen=True, tag=50):
 
 
 class ResultPart(_PeerMessage, frozen=True, tag=60):
-    """A part of a large `Result`, whose bytes are the reply followed by the update; from version 3 on."""
+    """A part of a large `Result`, whose bytes are the reply followed by the update."""
 
     transfer: int
     """Chosen by the sender; new for each result."""
@@ -151,7 +149,7 @@ class ResultReceived(_PeerMessage, frozen=True, tag=61):
 
 
 class Reads(_PeerMessage, frozen=True, tag=62):
-    """Unordered reads, from their origin to all other servers; from version 3 on."""
+    """Unordered reads, from their origin to all other servers."""
 
     origin: int
     key: bytes
@@ -186,7 +184,7 @@ class ReadVotes(_PeerMessage, frozen=True, tag=63):
 
 
 class Overloaded(_PeerMessage, frozen=True, tag=70):
-    """The sender's host is overloaded; sent every second while that lasts, from version 3 on."""
+    """The sender's host is overloaded; sent every second while that lasts."""
 
 
 class Links(_PeerMessage, frozen=True, tag=71):
@@ -197,10 +195,6 @@ class Links(_PeerMessage, frozen=True, tag=71):
     heard: list[MemberId]
     is_booting: bool = False
     """Whether the sender's first domains are still booting. In a new cell they have roles before they are up."""
-
-
-LOG_REPORT_SINCE = 3
-"""The first link version on which `LogReport` is sent."""
 
 
 class LogReport(_PeerMessage, frozen=True, tag=75):
@@ -216,7 +210,7 @@ class LogReport(_PeerMessage, frozen=True, tag=75):
 
 
 class FetchUpdates(_PeerMessage, frozen=True, tag=90):
-    """Requests the stable updates from `cursor` to `through` for a resuming domain; from version 4 on."""
+    """Requests the stable updates from `cursor` to `through` for a resuming domain."""
 
     cursor: int
     through: int

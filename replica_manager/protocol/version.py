@@ -24,6 +24,7 @@ Never: guesses the meaning of a newer version.
 | 6 | 0.5.0 | checked requests, which the log refuses while the cell has several images |
 | 6 | 0.5.0 | proxies can continue an NFS listing that has an end |
 | 7 | unreleased | the entries with tags from 120 on |
+| 7 | unreleased | the entry `VersionForced`, which only a cell below version 6 gets |
 | 7 | unreleased | a recovery is incomplete without a server that is out of the cell |
 
 Version 7 may change until it is released. A released version never changes, and is recorded in
@@ -35,7 +36,9 @@ See docs/internals/decisions.md, 0026.
 from typing import NamedTuple
 
 OLDEST_VERSION = 1
-"""The oldest version that this release can use and read."""
+"""The oldest version whose stored logs and cell states this release reads."""
+FLOOR_VERSION = 6
+"""The oldest version at which links run and servers order entries. It is that of `PREVIOUS_RELEASE`."""
 NEWEST_VERSION = 7
 """The newest version that this release supports."""
 PREVIOUS_RELEASE = "0.5.0"
@@ -88,29 +91,11 @@ def require_known(what: str, version: int, newest: int) -> None:
         raise ReleaseTooOld(what, version, newest)
 
 
-FRAGMENTS_SINCE = 3
-"""The first protocol version that has fragments."""
-
-READS_SINCE = 3
-"""The first protocol version that has unordered reads."""
-
-FRESH_TURNS_SINCE = 4
-"""The first protocol version in which fresh domains also take turns at refreshing."""
-
-LOCAL_SOURCES_SINCE = 4
-"""The first protocol version in which a joining server loads its second domain with parts from its first."""
-
-CLOCKS_SINCE = 4
-"""The first protocol version in which members compare their clocks, and that has the entry `ClockAccepted`."""
-
 RESUMPTION_SINCE = 4
 """The first protocol version in which a returning server resumes with its own disks."""
 
 SCRUBS_SINCE = 5
 """The first protocol version that has snapshot positions for scrubs, and does not count damaged copies."""
-
-DETACHED_READS_SINCE = LONG_READS_SINCE = 5
-"""The first protocol version in which ordered requests pass detached reads, and a read may have 64 KiB."""
 
 CHECKED_REQUESTS_SINCE = 6
 """The first protocol version that has checked requests."""

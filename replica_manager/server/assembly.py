@@ -29,6 +29,7 @@ from replica_manager.protocol.health import Kind
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
+from replica_manager.protocol.version import FLOOR_VERSION
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.recording.format import RecordingHead
@@ -54,7 +55,7 @@ from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.lifecycle import Lifecycle, StartOptions
 from replica_manager.server.listeners import ClientPorts, ProcessSockets, ServerListeners
 from replica_manager.server.maintenance import LOOK_S as MAINTENANCE_S
-from replica_manager.server.maintenance import MaintenanceState, linked_peers
+from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.ordering.paxos import make_node
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
@@ -63,7 +64,7 @@ from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.fence_runner import FenceRunner, fence_of
-from replica_manager.server.peers.hello import HELLO_SINCE, Hello
+from replica_manager.server.peers.hello import Hello
 from replica_manager.server.peers.proxy_judge import CellProxies
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
@@ -348,8 +349,7 @@ class ServerAssembly:
         own = MemberId.server(self._id)
         node = make_node(self._config, own, self._log, self._options, self._clock.wall_us, self._spool.new_buffer)
         self.server.core.expect_replay(node.delivered_sequence)
-        newest = self._config.cell.max_protocol_version
-        tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own), says_hello=newest >= HELLO_SINCE)
+        tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own))
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self.events.report))
         # The greeting is computed per link: it never offers a version below the one that the cell has agreed on.
         hello = partial(self._hello, release())
@@ -429,7 +429,7 @@ class ServerAssembly:
             await asyncio.to_thread(self._log.marks.end)
 
     def _hello(self, release: str) -> Hello:
-        return Hello(self.server.core.cell.version, self._config.cell.max_protocol_version, release)
+        return Hello(max(FLOOR_VERSION, self.server.core.cell.version), self._config.cell.max_protocol_version, release)
 
     def _on_storage_failure(self, error: Exception) -> None:
         self.events.record("storage_failed", reason=str(error))
@@ -569,8 +569,8 @@ class ServerAssembly:
         """Log an event. This is for the parts that are created before the event log is open."""
         self.events.record(kind, **data)
 
-    def linked_peers(self) -> list[tuple[MemberId, bool]]:
-        return linked_peers(self._channel.transport, self._others)
+    def linked_peers(self) -> list[MemberId]:
+        return list(filter(self._channel.transport.is_up, self._others))
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         self._channel.post(member, message)

@@ -24,7 +24,6 @@ from replica_manager.server.tally import Tally
 lazy from images.errors import ImageCorrupt
 lazy from images.manifest import read_manifest
 
-GROUPS_SINCE = 5
 """The first protocol version in which an envelope reserves a time for each of its members."""
 NUMBERS_MAX = 16_384
 """The clients whose last request number is remembered. Forgetting one only has its next read ordered (R2)."""
@@ -33,7 +32,7 @@ NUMBERS_MAX = 16_384
 def takes_groups(cell: CellState, is_able: Callable[[str], bool]) -> bool:
     """Return whether every image that a domain runs, or may boot, `is_able` to execute groups."""
     settled, rolling = cell.roll_outs.settled, cell.roll_outs.current
-    if cell.version < GROUPS_SINCE or not cell.mode.is_best_effort or not all(map(settled.get, cell.members)):
+    if not cell.mode.is_best_effort or not all(map(settled.get, cell.members)):
         return False
     running = [domain.image for domain in cell.domains.values() if cell.is_present(domain.domain)]
     coming = [] if rolling is None else [*rolling.targets.values(), *rolling.former.values()]

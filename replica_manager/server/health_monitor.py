@@ -15,7 +15,7 @@ from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.health import Condition
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import LINKS_SINCE, Links
+from replica_manager.protocol.peer_messages import Links
 from replica_manager.protocol.roles import Role
 
 LOOK_MS = 250
@@ -29,8 +29,6 @@ silent.
 class _Peer(NamedTuple):
     """A member with an open link."""
 
-    is_reporting: bool
-    """Whether it sends `Links`. A member of an older release counts as reachable for as long as its link is open."""
     heard_ms: int
     report: Links | None = None
 
@@ -56,9 +54,9 @@ class HealthMonitor:
         self._awaited: tuple[int, ...] | None = None
         self._awaited_since_ms = 0
 
-    def on_up(self, member: MemberId, version: int) -> None:
-        """Note a new link that uses protocol `version`."""
-        self._peers[member] = _Peer(version >= LINKS_SINCE, self._clock_ms)
+    def on_up(self, member: MemberId) -> None:
+        """Note a new link."""
+        self._peers[member] = _Peer(self._clock_ms)
 
     def on_down(self, member: MemberId) -> None:
         """Note that a link has closed."""
@@ -66,7 +64,7 @@ class HealthMonitor:
 
     def on_links(self, member: MemberId, report: Links) -> None:
         """Store a member's report of the members that it can reach."""
-        self._peers[member] = _Peer(True, self._clock_ms, report)
+        self._peers[member] = _Peer(self._clock_ms, report)
 
     def on_timer(self, now_ms: int, node: AgreementNode, post: Callable[[MemberId, Links], None]) -> None:
         """Check for stalled requests, and `post` this server's report to its peers if it has changed or is due."""
@@ -82,9 +80,8 @@ class HealthMonitor:
         report = Links(node.identity.incarnation if is_serving else 0, sorted(self._heard()), self._is_booting())
         if report != self._reported or now_ms >= self._report_at_ms:
             self._reported, self._report_at_ms = report, now_ms + REPORT_MS
-            for member, peer in self._peers.items():
-                if peer.is_reporting:
-                    post(member, report)
+            for member in self._peers:
+                post(member, report)
 
     def is_busy_for(self, duration_ms: int) -> bool:
         """Return whether the active domain has worked for this long without an answer."""
@@ -99,11 +96,9 @@ class HealthMonitor:
         return any(feed.power is Power.STARTING and feed.role is not Role.STARTING for feed in feeds)
 
     def _heard(self) -> frozenset[MemberId]:
-        """Return the linked members that have reported recently, or whose release sends no reports."""
+        """Return the linked members that have reported recently."""
         limit_ms = self._clock_ms - self._silence_ms
-        return frozenset(
-            member for member, peer in self._peers.items() if not peer.is_reporting or peer.heard_ms > limit_ms
-        )
+        return frozenset(member for member, peer in self._peers.items() if peer.heard_ms > limit_ms)
 
     def facts(
         self,

@@ -8,16 +8,15 @@ A peer's *window* is the limited time from its announcement until it says that i
 
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
 from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.maintenance import MAINTENANCE_SINCE, Maintenance, Windows
+from replica_manager.protocol.maintenance import Maintenance, Windows
 from replica_manager.protocol.status import Status
-from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import make_mark, remove_mark
 
@@ -34,17 +33,11 @@ class Run(Protocol):
     def record(self, kind: str, /, **data: Any) -> None:
         """Log an event."""
 
-    def linked_peers(self) -> list[tuple[MemberId, bool]]:
-        """Return each connected member, and whether its release knows maintenance."""
+    def linked_peers(self) -> list[MemberId]:
+        """Return the connected members."""
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         """Send `message` to `member`."""
-
-
-def linked_peers(transport: PeerTransport, others: Iterable[MemberId]) -> list[tuple[MemberId, bool]]:
-    """Implement `Run.linked_peers` for a cell of mode `spare`."""
-    links = ((member, transport.version_with(member)) for member in others)
-    return [(member, link.version >= MAINTENANCE_SINCE) for member, link in links if link is not None]
 
 
 def is_about_absence(kind: str, data: Mapping[str, Any], members: Collection[str]) -> bool:
@@ -129,9 +122,8 @@ class MaintenanceTracker:
         self._tell(is_on=False)
 
     def _tell(self, *, is_on: bool) -> None:
-        for member, knows_maintenance in self._run().linked_peers():
-            if knows_maintenance:
-                self._run().post_maintenance(member, Maintenance(is_on))
+        for member in self._run().linked_peers():
+            self._run().post_maintenance(member, Maintenance(is_on))
 
     # -- the others --------------------------------------------------------------------------------------------
 
@@ -150,9 +142,6 @@ class MaintenanceTracker:
     def look(self, is_back: Callable[[], bool]) -> None:
         """End what is finished or overdue. Call this every `LOOK_S`. `is_back`: whether this member serves again."""
         now_ms, limit_ms = self._clock_ms(), self._windows.limit_ms
-        for member, knows_maintenance in self._run().linked_peers():
-            if not knows_maintenance:  # it was downgraded, and will never say that it is back
-                self.on_message(member, Maintenance(is_on=False))
         for member in self._windows.close_overdue(now_ms):
             self._run().record("maintenance_overdue", member=str(member))
         if self._since_ms is None or now_ms - self._since_ms >= limit_ms or (not self.is_stopping and is_back()):

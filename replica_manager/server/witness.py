@@ -27,13 +27,13 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport, Maintenance
 from replica_manager.protocol.status import Status
-from replica_manager.protocol.version import OLDEST_VERSION
+from replica_manager.protocol.version import FLOOR_VERSION
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.control.event_stream import log_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import member_report, member_status
-from replica_manager.server.maintenance import LOOK_S, MaintenanceState, linked_peers
+from replica_manager.server.maintenance import LOOK_S, MaintenanceState
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.ordering.settings import agreement_settings, first_members
@@ -42,7 +42,7 @@ from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
-from replica_manager.server.peers.hello import HELLO_SINCE, Hello
+from replica_manager.server.peers.hello import Hello
 from replica_manager.server.peers.interface import PeerEvent, named
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
@@ -219,8 +219,8 @@ class WitnessServer:
         self.older_copy = ""
         """Set to the reason if the log is an older copy and the witness must start again without it."""
         newest = config.cell.max_protocol_version
-        tls = PeerTls(peer_credentials(paths.keys, config.cell.name, own), says_hello=newest >= HELLO_SINCE)
-        hello = Hello(OLDEST_VERSION, newest, release())
+        tls = PeerTls(peer_credentials(paths.keys, config.cell.name, own))
+        hello = Hello(FLOOR_VERSION, newest, release())
         self.marks = LogMarks(directory, config.cell.durability)
         is_complete = self.marks.is_log_whole or is_loss_accepted
         durability = config.cell.durability
@@ -288,8 +288,8 @@ class WitnessServer:
         """Log an event."""
         self._report(kind, data)
 
-    def linked_peers(self) -> list[tuple[MemberId, bool]]:
-        return linked_peers(self.channel.transport, self._others)
+    def linked_peers(self) -> list[MemberId]:
+        return list(filter(self.channel.transport.is_up, self._others))
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         self.channel.post(member, message)

@@ -75,7 +75,7 @@ from tests.replica_manager.records.state_files.memory_file import file_of
 FRAME_BYTES_MAX = 8 * 1024
 """Limit of the parsers under test: small, so that mutants of a few kilobytes cross it."""
 EPOCH = b"0123456789abcdef"
-HELLO = greeting_of(DEFAULT_HELLO, is_hello_known=True)
+HELLO = greeting_of(DEFAULT_HELLO)
 """With which a link between members begins."""
 CLIENT = (17).to_bytes(8) + bytes(range(16))
 
@@ -252,7 +252,7 @@ def peer_stream() -> list[bytes]:
 def other_hellos() -> list[bytes]:
     """Return the greetings of members with other protocol versions."""
     said = [PeerHello(1, 2, "0.2.0"), PeerHello(2, 2, "0.2.dev1"), PeerHello(1, 7, "1.0"), PeerHello(2, 300, "")]
-    return [greeting_of(hello, is_hello_known=True) for hello in said]
+    return [greeting_of(hello) for hello in said]
 
 
 def _conversation() -> list[ToWrapper]:

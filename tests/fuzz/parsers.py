@@ -156,7 +156,7 @@ def parse_peer_stream(data: bytes) -> None:
 
 def parse_hello(data: bytes) -> None:
     """The first frame of the other end, if it says `Hello`."""
-    hello, version = read_greeting(data, DEFAULT_HELLO, is_hello_known=True)
+    hello, version = read_greeting(data, DEFAULT_HELLO)
     assert hello.oldest <= version <= DEFAULT_HELLO.newest
 
 

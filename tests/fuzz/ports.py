@@ -184,7 +184,7 @@ def _is_refused_at_once(stream: bytes) -> bool:
     buffer = bytearray(stream)
     try:
         for greeting in split_frames(buffer, GREETING_BYTES_MAX, count_max=1):
-            read_greeting(greeting, DEFAULT_HELLO, is_hello_known=True)
+            read_greeting(greeting, DEFAULT_HELLO)
             for frame in split_frames(buffer, FRAME_BYTES_MAX, count_max=1):
                 _codec.decode(frame)
     except LinkRefused:

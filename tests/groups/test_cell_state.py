@@ -7,14 +7,15 @@ from exec_wrapper.protocol import groups
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.core.cell.entries import HaltRollOut, OpenClient, Request, VersionRaised
 from replica_manager.protocol.modes import mode_of
-from replica_manager.server.group_ports import GROUPS_SINCE, takes_groups
+from replica_manager.protocol.version import FLOOR_VERSION
+from replica_manager.server.group_ports import takes_groups
 from tests.replica_manager.core.cell.transitions.rolling_cell import FRESH, NEW, OLD, Cell
 
 
-def new_cell(version: int = GROUPS_SINCE, determinism: str = "best-effort", is_settled: bool = True) -> Cell:
+def new_cell(determinism: str = "best-effort", is_settled: bool = True) -> Cell:
     cell = Cell(is_settled=is_settled)
     cell.state.mode = mode_of("spare", 1, determinism)
-    cell.order(VersionRaised(version, 0))
+    cell.order(VersionRaised(FLOOR_VERSION, 0))
     return cell
 
 
@@ -30,9 +31,9 @@ def test_w2_the_times_of_members_rise_although_the_clock_stands_still() -> None:
     assert times_us == sorted(set(times_us))
 
 
-def test_w4_groups_need_a_new_best_effort_cell_that_knows_its_images() -> None:
-    cells = [new_cell(), new_cell(GROUPS_SINCE - 1), new_cell(determinism="strict"), new_cell(is_settled=False)]
-    assert [takes_groups(cell.state, bool) for cell in cells] == [True, False, False, False]
+def test_w4_groups_need_a_best_effort_cell_that_knows_its_images() -> None:
+    cells = [new_cell(), new_cell(determinism="strict"), new_cell(is_settled=False)]
+    assert [takes_groups(cell.state, bool) for cell in cells] == [True, False, False]
 
 
 @pytest.mark.parametrize("able", [{OLD}, {NEW}, {OLD, NEW}])

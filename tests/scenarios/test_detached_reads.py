@@ -157,12 +157,12 @@ def test_r2_an_old_client_id_reads_while_the_table_has_room():
 
 
 def test_long_reads_are_limited_singly_by_batch_and_in_total(monkeypatch):
-    monkeypatch.setattr(origin, "OPEN_BYTES_MAX", 10 * origin.LONG_PAYLOAD_BYTES_MAX)
+    monkeypatch.setattr(origin, "OPEN_BYTES_MAX", 10 * origin.PAYLOAD_BYTES_MAX)
     cell = ReadingCell(version=5, request_bytes_max=100_000)
-    assert cell.reader.send(b"get a ".ljust(origin.LONG_PAYLOAD_BYTES_MAX + 1)) == b"old"
+    assert cell.reader.send(b"get a ".ljust(origin.PAYLOAD_BYTES_MAX + 1)) == b"old"
     cell.delay(ReadVotes, Reads)
     for client in [Client(cell) for _ in range(11)]:
-        client.queue(b"get a ".ljust(origin.LONG_PAYLOAD_BYTES_MAX))
+        client.queue(b"get a ".ljust(origin.PAYLOAD_BYTES_MAX))
     cell.settle()
     assert [len(reads.payloads) for _, _, reads in cell.delayed] == [8, 2]
 

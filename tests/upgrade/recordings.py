@@ -8,6 +8,10 @@ from typing import Any
 
 import msgspec
 
+from agreement.changes import Batch, decode_batch
+from replica_manager.core.cell.state import CellState
+from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX
+
 RECORDED = Path(__file__).parent / "recorded"
 VERSIONS = tuple(sorted(int(path.name.removeprefix("version-")) for path in RECORDED.glob("version-*")))
 RELEASES = tuple(version for version in VERSIONS if version > 1)
@@ -25,6 +29,17 @@ def versions_with(name: str) -> list[int]:
 def content(version: int, name: str) -> Any:
     """Return what one of the files of a version holds."""
     return msgspec.msgpack.decode(lzma.decompress((RECORDED / f"version-{version}" / f"{name}.xz").read_bytes()))
+
+
+def new_state(recorded: dict[str, Any]) -> CellState:
+    """Return the state with which one of the recorded orders begins."""
+    return CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX, determinism=recorded.get("determinism", "strict"))
+
+
+def agreed_of(recorded: dict[str, Any]) -> list[Any]:
+    """Return the entries and changes of one of the recorded orders."""
+    batches: list[Batch] = [decode_batch(raw) for raw in recorded["order"]]
+    return [batch.change or batch.entries[0] for batch in batches]
 
 
 def is_contained(recorded: Any, today: Any) -> bool:

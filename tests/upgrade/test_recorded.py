@@ -10,7 +10,7 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from agreement.changes import Batch, decode_batch, encode_batch
+from agreement.changes import decode_batch, encode_batch
 from agreement.identifiers import Identity, MemberId
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END, StoredState, read_storage
@@ -31,9 +31,8 @@ from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
 from replica_manager.server.storage.member_log import require_readable
 from replica_manager.server.storage.stored_state import recall
-from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX
 from tests.simulation.fake_storage import FakeStableStorage, Put
-from tests.upgrade.recordings import VERSIONS, content
+from tests.upgrade.recordings import VERSIONS, agreed_of, content, new_state
 
 DIGEST_EVERY = 8
 NEWEST_MESSAGE_TAG_RECORDED = 92
@@ -68,15 +67,6 @@ def test_entries_and_batches_are_read_and_have_the_same_bytes(version: int) -> N
     released = {one for one in get_args(CellEntry) if one.__struct_config__.tag <= NEWEST_TAG_OF_VERSION[version]}
     assert {type(entry) for entry in entries} == released, "a new entry needs a tag of the newest version"
     assert [encode_batch(decode_batch(raw)) for raw in recorded["batches"]] == recorded["batches"]
-
-
-def new_state(recorded: dict[str, Any]) -> CellState:
-    return CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX, determinism=recorded.get("determinism", "strict"))
-
-
-def agreed_of(recorded: dict[str, Any]) -> list[Any]:
-    batches: list[Batch] = [decode_batch(raw) for raw in recorded["order"]]
-    return [batch.change or batch.entries[0] for batch in batches]
 
 
 @versions

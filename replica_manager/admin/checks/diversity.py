@@ -28,7 +28,6 @@ from enum import StrEnum
 from typing import Final
 
 from replica_manager.config.schema import Config, ServerSection, WitnessSection
-from replica_manager.protocol.image_sets import DIVERSITY_SINCE
 from replica_manager.protocol.modes import BASELINES, mode_of
 
 OTHER_VERSION_SHARE: Final = 0.5
@@ -159,8 +158,6 @@ def _judge_defect(config: Config, counts: Counter[str], image: str) -> tuple[str
             return "unprotected", f'mode = "{mode}" does not vote'
         detail = f"{own} of {counts.total()} servers run it, and {mode} tolerates {f} faulty"
         return "masked" if own <= f else "unprotected", detail
-    if config.cell.max_protocol_version < DIVERSITY_SINCE:
-        return "unprotected", f"votes are compared by image only from protocol version {DIVERSITY_SINCE}"
     if others <= f:
         return "unprotected", f"it runs on {own} of {counts.total()} domains, and the rest cannot continue without it"
     if len(counts) == 2:

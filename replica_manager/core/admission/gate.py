@@ -16,9 +16,7 @@ from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.fragmentation import Fragmenter, propose
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 HELD_MAX = 256
 """At most this many requests wait while `IntakeGate.is_holding`. The next one ends the hold.
@@ -62,11 +60,6 @@ class LargeRequests:
         self.turns[submission.client] = _Turn(submission.number, now_us, random)
 
     def _judge_size(self, size: int, output: CoreOutput) -> Outcome:
-        version = self._cell.version
-        if version < FRAGMENTS_SINCE and size > UNFRAGMENTED_BYTES_MAX:
-            detail = f"a request of {size} bytes needs protocol version {FRAGMENTS_SINCE}; the cell is at {version}"
-            output.events.append(NamedEvent("limit_reached", {"limit": "request_bytes_max", "detail": detail}))
-            return Outcome.TOO_LARGE
         if self._admission.large_bytes + size > self._bytes_max:
             detail = f"{self._admission.large_bytes} bytes of large requests are already waiting"
             output.events.append(NamedEvent("limit_reached", {"limit": "spool_bytes_max", "detail": detail}))

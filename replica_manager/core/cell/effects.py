@@ -51,6 +51,12 @@ class RoleChanged(NamedTuple):
     reason: str
 
 
+class RaiseIgnored(NamedTuple):
+    """A `VersionRaised` has had no effect, because a server is out of the cell."""
+
+    seen: int
+
+
 class VersionRaisedTo(NamedTuple):
     """The cell uses a higher protocol version from this position on."""
 
@@ -322,6 +328,7 @@ Effect = (
     | DomainSuspected
     | MembershipChanged
     | VersionRaisedTo
+    | RaiseIgnored
     | ServiceTimeReleased
     | RoundOpened
     | RequestKilled

@@ -81,7 +81,7 @@ class FaultHandling:
         self._voter = voter
         self._rest = rest
         self.clock = StallClock(settings.stall_start_ms, settings.stall_max_ms)
-        self.overload = Overload(server, cell)
+        self.overload = Overload(server)
         self._quarantined = 0
         """The request that this server has quarantined because no further domain can be risked on it; 0: none."""
         self._looked_ms = 0

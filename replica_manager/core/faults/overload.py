@@ -7,13 +7,11 @@ add a boot to the load. The host takes the measurements, so a faulty domain can 
 
 from collections.abc import Iterable, Mapping
 
-from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.starvation import SLOWDOWN_MIN
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import Overloaded
 
-FIRST_VERSION_THAT_TELLS = 3
 VALID_MS = 10_000
 """How long a peer's report is valid, and how long a domain that has used CPU time counts as working."""
 
@@ -21,10 +19,9 @@ VALID_MS = 10_000
 class Overload:
     """One server's view of the load on all hosts."""
 
-    def __init__(self, server: int, cell: CellState) -> None:
+    def __init__(self, server: int) -> None:
         """Start with no overloaded host."""
         self._server = server
-        self._cell = cell
         self.slowdown = 1.0
         """This host's load per CPU while it is overloaded; otherwise 1."""
         self._until_ms: dict[int, int] = {}
@@ -41,8 +38,7 @@ class Overload:
             output.events.append(NamedEvent(kind, {"load_per_cpu": round(slowdown, 1)}))
         if is_overloaded:
             self.on_report(self._server, now_ms)
-            if self._cell.version >= FIRST_VERSION_THAT_TELLS:
-                output.broadcasts.append(Overloaded())
+            output.broadcasts.append(Overloaded())
         self._working_until_ms = {
             domain: now_ms + VALID_MS if used_s > self._cpu_s.get(domain, 0) else self._working_until_ms.get(domain, 0)
             for domain, used_s in cpu_s.items()

@@ -15,9 +15,8 @@ from itertools import islice
 
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
-from replica_manager.core.cell.entries import AutoResolve, Consent, SkipConsent, Stopped, encode_entry
+from replica_manager.core.cell.entries import AutoResolve, SkipConsent, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
-from replica_manager.core.cell.transitions.faults import FIRST_VERSION_OF_CONSENTS
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
@@ -134,9 +133,6 @@ class Resolver:
             assert not self._is_revealed(record), "L13: no consent to a skip if this or a later request is stable"
             self._requests.freeze(record)
         has_fresh = any(feed.holds_the_log and feed.cursor <= sequence for feed in self._feeds.values())
-        if self._cell.version < FIRST_VERSION_OF_CONSENTS:
-            output.proposals.append(encode_entry(Consent(sequence, is_open, has_fresh)))
-            return
         executed: set[str] = {feed.domain for feed in self._executors(sequence)}
         if record is not None:  # a domain that has stopped since may also have voted on later requests
             executed |= {domain for domain in record.votes if int(server_of(domain)) == self._server}
@@ -174,16 +170,9 @@ class Resolver:
             # Only a learner is not asked for consent. Its fresh domains may have applied the update, so it rejoins.
             output.must_rejoin = True
         elif record.stable_digest is None:
-            if self._cell.version < FIRST_VERSION_OF_CONSENTS:
-                self._retire_executors(effect.sequence, output)
             self._voter.set_aside(effect.set_aside)
             self._voter.record_skip(record)
             self._voter.recount()
-
-    def _retire_executors(self, sequence: int, output: CoreOutput) -> None:
-        for feed in self._executors(sequence):
-            reason = f"it was handed request {sequence}, which was skipped"
-            output.proposals.append(encode_entry(Stopped(feed.domain, reason, self._cell.sequence)))
 
     def _executors(self, sequence: int) -> list[Feed]:
         """Return the local domains that were sent the request. Their state may contain its effects."""

@@ -14,6 +14,7 @@ from replica_manager.core.cell.effects import (
     ImageSettled,
     MembershipChanged,
     ProgressMade,
+    RaiseIgnored,
     RecoveryBegan,
     RecoveryEnded,
     RecoveryRefused,
@@ -54,7 +55,6 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import SCRUBS_SINCE
 
 _DISTURBANCES = (
     RoleChanged,
@@ -138,6 +138,9 @@ class EntryHandler:
             case VersionRaisedTo(version=version):
                 core.require_known_version("the agreed log", version)
                 core.emit("version_raised", version=version, sequence=sequence)
+            case RaiseIgnored(seen=seen):
+                assert isinstance(agreed, Entry)
+                core.upgrade.on_ignored(agreed.server, seen)
             case ServiceTimeReleased(set_back_us=set_back_us):
                 core.emit("service_time_released", set_back_s=round(set_back_us / 1e6, 3), sequence=sequence)
             case ProgressMade():
@@ -273,7 +276,7 @@ class EntryHandler:
         """
         core = self._core
         feed, point = core.feeds.get(domain), core.cell.state_point
-        if point is not None and core.rest.is_blocking and core.cell.version >= SCRUBS_SINCE:
+        if point is not None and core.rest.is_blocking:
             # The domain's own server cancels the snapshot at this same entry, so no other must go on waiting for it.
             core.repair.on_cancelled(domain)
             core.export.on_cancelled(domain)

@@ -12,11 +12,6 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
 
-VERSION_1_DEFECTS = (
-    "protocol version 1 has known defects: one faulty domain can disrupt a restart, the departure of a server can stop"
-    " the cell, and a roll-out can leave a domain on the former image; upgrade and start every member"
-)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
@@ -208,8 +203,6 @@ def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
             "max_protocol_version limits it" if is_configured else "not every member is known to support a newer one"
         )
         yield Kind.VERSION_HELD_BACK, f"the cell uses protocol version {facts.version}, not {NEWEST_VERSION}: {cause}"
-    if facts.version == 1:
-        yield Kind.VERSION_DEFECTS, VERSION_1_DEFECTS
     if facts.emulation_reason:
         yield Kind.EMULATION, f"{own} emulates its guests, which is much slower: {facts.emulation_reason}"
     for warning in facts.host_warnings:

@@ -49,9 +49,6 @@ from replica_manager.protocol.roles import DomainRecord, Role
 ORDER_AGAIN_MS = 2_000
 """An entry that is not delivered within this time is proposed again: the leader may have changed or be unknown."""
 
-FIRST_VERSION_THAT_TELLS = 2
-FIRST_VERSION_THAT_WAITS = 4
-"""From this version, a restarted server with the last copies waits for its peers to restart too (D3)."""
 SETTLE_MS = 3_000
 """Delay from the latest loss to a retirement, so that the peers' reports of simultaneous losses have arrived."""
 BOOT_AGAIN_MS = 30_000
@@ -175,7 +172,7 @@ class CellRestart:
     def _have_too_few(self, serving: Collection[int]) -> bool:
         """Whether the other servers have the last copies. Without witnesses, a restart would need every server."""
         cell = self._cell
-        if cell.version < FIRST_VERSION_THAT_WAITS or not self._has_witnesses:
+        if not self._has_witnesses:
             return False
         return have_last_copies(cell, [server for server in cell.live_servers if server not in serving])
 
@@ -295,7 +292,7 @@ class CellRestart:
         Otherwise the request stays quarantined until it is resolved, because no domain will vote on it.
         """
         claims = sorted((cursor - 1 for _, cursor in effect.cursors), reverse=True)
-        # In protocol version 1 the cell accepts cursors beyond the end of the log, so limit them here.
+        # A stored log of protocol version 1 may have cursors beyond its end, so limit them here.
         survived = min(self._cell.sequence, max([effect.settled_through, *claims]))
         # Believe what is known to be durable, or what more than `f'` domains claim, since one of them is correct.
         believed = max([self._cell.durable_all, *claims[self._cell.f_prime :]])
@@ -355,8 +352,7 @@ class LostDomains:
     If no domain boots, because memory is short or a mount is late, their disks still hold the only copies of the state.
     A domain is therefore retired only once enough others are back for the cell to continue. This is decided from the
     servers' live reports, because the agreed log may describe an earlier restart that a power failure interrupted.
-    Peers report every second and several domains may stop together, so the decision also waits for `SETTLE_MS`. In
-    protocol version 1 servers send no reports, and only the log is available.
+    Peers report every second and several domains may stop together, so the decision also waits for `SETTLE_MS`.
     """
 
     def __init__(self, server: int, cell: CellState) -> None:
@@ -426,8 +422,6 @@ class LostDomains:
     def _can_go_on(self, linked: Collection[DomainId]) -> bool:
         """Whether enough domains are back for the threshold that applies once servers without any have left."""
         cell = self._cell
-        if cell.version < FIRST_VERSION_THAT_TELLS:
-            return self._can_go_on_by_the_order(linked)
         received = {**self._peers, self._server: self.report(linked)}
         reports = {server: received[server] for server in cell.live_servers if server in received}
         gone = [server for server, one in reports.items() if not one.back and one.lost >= len(self._present(server))]
@@ -435,13 +429,6 @@ class LostDomains:
         if gone:
             threshold = cell.mode.threshold(max(0, cell.f_prime - len(gone)), has_unfenced_departure=True)
         return sum(one.back for one in reports.values()) >= threshold
-
-    def _can_go_on_by_the_order(self, linked: Collection[DomainId]) -> bool:
-        cell, current = self._cell, self._cell.restarting
-        back = () if current is None else dict(current.cursors).keys() - self._lost.keys()
-        # Version 1 has no reports, so the number of servers that will leave is unknown.
-        threshold = cell.threshold if linked else cell.mode.threshold(0, has_unfenced_departure=True)
-        return len(back) >= threshold
 
 
 def backoff_ms(attempt: int) -> int:

@@ -41,7 +41,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import REPAIR
-from replica_manager.core.membership.cell_restart import FIRST_VERSION_THAT_TELLS, CellRestart, RebootMonitor
+from replica_manager.core.membership.cell_restart import CellRestart, RebootMonitor
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.protocol.identifiers import DomainId
@@ -167,7 +167,7 @@ class Membership:
     def send_status(self, server: int, output: CoreOutput) -> None:
         """Send this server's member state to a peer. Called for each new connection and after each change."""
         output.sends.append((server, StatusMessage(self.member_state.value, self._cell.sequence)))
-        if self.member_state is MemberState.RESTARTING and self._cell.version >= FIRST_VERSION_THAT_TELLS:
+        if self.member_state is MemberState.RESTARTING:
             output.sends.append((server, self._restart.report()))
 
     def _broadcast_status(self, output: CoreOutput) -> None:

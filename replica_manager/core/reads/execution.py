@@ -20,7 +20,6 @@ from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
 from replica_manager.protocol.reasons import UNREQUESTED
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import DETACHED_READS_SINCE, READS_SINCE
 
 WAITING_READS_MAX = 4096
 """Reads that may wait for their position, and as many for a slow domain. Further ones are refused."""
@@ -63,7 +62,7 @@ class ReadExecution:
     def is_allowed(self) -> bool:
         """Whether this server may confirm a position: its log is current, and no server has left (R1)."""
         cell = self._cell
-        is_whole = cell.version >= READS_SINCE and cell.f_prime == cell.f and cell.restarting is None
+        is_whole = cell.f_prime == cell.f and cell.restarting is None
         # A new image is proved by its votes on ordered requests.
         return is_whole and self._is_serving() and not self.holds and cell.roll_outs.current is None
 
@@ -145,8 +144,6 @@ class ReadExecution:
         """
         if token not in feed.reading or len(feed.detached) >= DETACHED_READS_MAX:
             raise FeedMisuse(UNREQUESTED.format(kind="ReadDetached"))
-        if self._cell.version < DETACHED_READS_SINCE:
-            return  # An older server would hold the next write back, and its domain would be suspected for that.
         if not self._cell.mode.has_passive_replicas:
             return  # After a crash beside the read, a baseline has no further domain that could show the cause.
         reads, index = feed.detached[token] = feed.reading.pop(token)

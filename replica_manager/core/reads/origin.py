@@ -26,10 +26,9 @@ from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED,
 from replica_manager.protocol.reasons import READ_DIFFERS
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import LONG_READS_SINCE
 
-PAYLOAD_BYTES_MAX, LONG_PAYLOAD_BYTES_MAX = 8 * 1024, 64 * 1024
-"""The size of a read, before and from protocol version 5."""
+PAYLOAD_BYTES_MAX = 64 * 1024
+"""A larger request is ordered."""
 BATCH_BYTES_MAX, OPEN_BYTES_MAX = 512 * 1024, 16 * 1024 * 1024
 BATCH_READS_MAX = 64
 OPEN_READS_MAX = 1024
@@ -146,8 +145,7 @@ class ReadOrigin:
         """Try a request as a read. Return False if it must be ordered."""
         client, number, payload = submission
         admission, cell = self._admission, self._cell
-        bytes_max = LONG_PAYLOAD_BYTES_MAX if cell.version >= LONG_READS_SINCE else PAYLOAD_BYTES_MAX
-        if len(payload) > bytes_max or not payload.startswith(self.prefixes):
+        if len(payload) > PAYLOAD_BYTES_MAX or not payload.startswith(self.prefixes):
             return False
         last_number, last_sequence = cell.clients.last_request(client)
         # Only an ordered request supersedes an unfinished one, or keeps the client's id from being evicted (R2).

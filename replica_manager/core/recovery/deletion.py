@@ -12,12 +12,10 @@ may hold state is therefore deleted only when all of the following are true:
 2. This server has read the agreed log up to the present, and no cell restart is pending or in progress. Otherwise it
    could count copies that no longer exist, or disks that will not boot.
 3. `T + f'` other domains hold the state, less one for each fault that is already proven (`core.cell.copies`).
-4. In a cell below protocol version 3, one of those copies is local. A peer may run an older release, which deletes a
-   disk as soon as its domain stops.
-5. The cell does not list the domain as one that a restart may boot again (`core.cell.transitions.restart`), and this
+4. The cell does not list the domain as one that a restart may boot again (`core.cell.transitions.restart`), and this
    server is not about to resume with its disk (`resumption`).
 
-An operator who forces the deletion replaces conditions 3 to 5 by "`T` other domains hold the state". The disk of a
+An operator who forces the deletion replaces conditions 3 and 4 by "`T` other domains hold the state". The disk of a
 domain that never finished loading a snapshot holds no copy, and needs only condition 1.
 
 See docs/internals/decisions.md, 0030.
@@ -25,8 +23,7 @@ See docs/internals/decisions.md, 0030.
 
 from collections.abc import Callable, Mapping
 
-from replica_manager.core.cell.copies import copies, copies_needed, sound_count
-from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.copies import copies_needed, sound_count
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed
 from replica_manager.protocol.identifiers import DomainId
@@ -77,8 +74,6 @@ class DeletionRule:
         count = sound_count(cell)
         if is_forced:
             return "" if count >= cell.threshold else f"only {count} domains hold the state, and the cell cannot answer"
-        if cell.version < FIRST_VERSION_OF_REVIVAL and all(record.domain not in self._feeds for record in copies(cell)):
-            return "all other copies may be on servers of an older release, which delete a disk when its domain ends"
         if count < copies_needed(cell):
             return f"{count} other domains hold the state, and {copies_needed(cell)} are needed"
         if domain is not None and self._may_resume(domain):

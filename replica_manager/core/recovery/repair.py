@@ -77,7 +77,6 @@ from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import FRESH_TURNS_SINCE, LOCAL_SOURCES_SINCE
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 """Bounds of the backoff after a fresh domain failed to boot or to load its snapshot."""
@@ -152,8 +151,7 @@ class Booting:
         settings = self._settings.feed
         feed_class = TentativeFeed if self._cell.mode.is_best_effort else Feed
         feed = self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, settings, settings.refresh_updates_max)
-        if self._cell.version >= FRESH_TURNS_SINCE:
-            feed.take_turns(settings.first_refresh_updates(self._server, self._cell.mode.server_count))
+        feed.take_turns(settings.first_refresh_updates(self._server, self._cell.mode.server_count))
         fresh.former, feed.has_former_disk = former, bool(former)
         output.boots.append(FreshBoot(fresh.name, fresh.image))
         kind = "next_booting" if fresh.is_spare else "repair_began"
@@ -453,7 +451,7 @@ class Repair:
 
         It has no vote, and nothing waits for it. Its parts are used where they have the agreed digest (M12).
         """
-        if not self._need.is_joining or self._cell.version < LOCAL_SOURCES_SINCE:
+        if not self._need.is_joining:
             return []
         sources = [domain for domain in self._need.filled() if self._feeds[domain].cursor <= point.point][:1]
         for domain in sources:

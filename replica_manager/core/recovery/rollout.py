@@ -46,7 +46,7 @@ from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId, generation_of
-from replica_manager.protocol.image_sets import DIVERSITY_SINCE, image_set
+from replica_manager.protocol.image_sets import image_set
 from replica_manager.protocol.roles import Role
 
 ORDER_AGAIN_MS = 2_000
@@ -179,7 +179,7 @@ class RollOutDriver:
         images = list(dict.fromkeys(self._booted.get(record.domain, "") for record in own))
         is_complete = len(images) == 1
         if self._has_second_image:
-            is_complete = len(own) > 1 and len(images) <= 2 and self._cell.version >= DIVERSITY_SINCE
+            is_complete = len(own) > 1 and len(images) <= 2
         formats = [self._feeds[record.domain].state_format for record in own if record.domain in self._feeds]
         # Wait until every local domain has reported its snapshot format.
         if is_complete and "" not in images and len(formats) == len(own) and min(formats) > 0:

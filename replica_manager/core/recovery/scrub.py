@@ -26,7 +26,6 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import DISK_DAMAGED, STATE_OUTVOTED
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.scrubs import Comparison, Ending, groups_text
-from replica_manager.protocol.version import SCRUBS_SINCE
 
 ORDER_AGAIN_MS = 2_000
 """An entry that has had no effect within this time may be lost."""
@@ -76,9 +75,7 @@ class Scrub:
 
     def compare(self, pause_ms: int) -> None:
         cell, self._pause_ms = self._cell, pause_ms
-        if cell.version < SCRUBS_SINCE:
-            self._end(Ending.COMPARED, f"states are not compared before protocol version {SCRUBS_SINCE}")
-        elif not cell.mode.has_passive_replicas:
+        if not cell.mode.has_passive_replicas:
             self._end(Ending.COMPARED, f"states are not compared in mode {cell.mode.name}")
         elif not self._is_serving() or not cell.has_all_roles or any(record.suspicion for record in copies(cell)):
             self._end(Ending.BUSY, "a replica is missing or suspected")

@@ -15,18 +15,15 @@ from dataclasses import dataclass
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult, Result
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 MISSING_MAX = 256
 """Maximum number of values that are fetched at a time, oldest first."""
-VALUE_BYTES_MAX = 16 * 1024 * 1024 - 1024
-"""Limit on reply plus update, so that they fit into one frame between servers. Version 3 sends more, in parts."""
 
 
 @dataclass(slots=True)
@@ -83,7 +80,7 @@ class ValueExchange:
         if not receivers or record.stable_digest is None or self._server != min(self._voters(record), default=None):
             return
         for receiver in sorted(receivers):
-            _send(receiver, record.sequence, record.values[record.stable_digest], self._cell.version, output)
+            output.sends.append((receiver, Result(record.sequence, *record.values[record.stable_digest])))
 
     def _voters(self, record: RequestRecord) -> set[int]:
         """Return the live servers whose domains voted for the stable digest. They have the value."""
@@ -96,7 +93,7 @@ class ValueExchange:
         record = self._requests.get(asked.sequence)
         value = None if record is None else record.values.get(asked.digest)
         if value is not None:
-            _send(server, asked.sequence, value, self._cell.version, output)
+            output.sends.append((server, Result(asked.sequence, *value)))
 
     # -- receiving ---------------------------------------------------------------------------------------------
 
@@ -156,15 +153,3 @@ class ValueExchange:
         missing.asked_ms = self._now_ms
         missing.attempts += 1
         output.sends.append((receiver, FetchResult(record.sequence, record.stable_digest)))
-
-
-def _send(receiver: int, sequence: int, value: tuple[bytes, bytes], version: int, output: CoreOutput) -> None:
-    size = len(value[0]) + len(value[1])
-    if size > VALUE_BYTES_MAX and version < FRAGMENTS_SINCE:
-        detail = (
-            f"the reply and update of request {sequence} have {size} bytes; below protocol version "
-            f"{FRAGMENTS_SINCE}, servers can exchange at most {VALUE_BYTES_MAX}"
-        )
-        output.events.append(NamedEvent("limit_reached", {"limit": "value_bytes", "detail": detail}))
-        return
-    output.sends.append((receiver, Result(sequence, *value)))

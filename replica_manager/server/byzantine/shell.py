@@ -120,10 +120,10 @@ class ByzantineServer:
         self.audit.note(kind, data)
         self.events.record(kind, **data)
 
-    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+    def linked_peers(self) -> list[MemberId]:
         """See `Run.linked_peers`."""
         linked = filter(self.links.is_up, self.core.membership.weights)
-        return [(MemberId.server(server), True) for server in linked]
+        return [MemberId.server(server) for server in linked]
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         """See `Run.post_maintenance`."""

@@ -18,7 +18,6 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.protocol.roles import DomainRecord, Role
-from replica_manager.protocol.version import CLOCKS_SINCE
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.replica import ReplicaServer
@@ -208,13 +207,12 @@ class ClockExchange:
         self._clocks, self._server, self._skew_us = clocks, server, skew_ms * 1000
 
     def tick(self) -> None:
-        """Judge the clocks, and send a reading to every member that understands it."""
+        """Judge the clocks, and send a reading to every linked member."""
         core, channel = self._server.core, self._server.channel
         self._clocks.look(self._service_us())
         self._server.monitor.clock_conditions = self._clocks.conditions
         for member in sorted(core.other_members):
-            spoken = channel.transport.version_with(member)
-            if spoken is not None and spoken.version >= CLOCKS_SINCE:
+            if channel.transport.is_up(member):
                 channel.post(member, self._clocks.watch.reading_for(member, self._clocks.now()))
 
     async def accept(self) -> control_results.ClockAccepted:
@@ -229,11 +227,6 @@ class ClockExchange:
             return {"released_s": 0}
         if core.member_state is not MemberState.SERVING:
             raise RequestRefused("not_ready", f"this server is {core.member_state.value}", "wait until it serves")
-        if core.cell.version < CLOCKS_SINCE:
-            message = f"a cell at protocol version {core.cell.version} cannot set the service's time back"
-            raise RequestRefused(
-                "no_effect", message, "upgrade all members, or see 'clock_wrong' in docs/operate/runbook.md"
-            )
         self._server.order(ClockAccepted(self._clocks.now().wall_us))
         for _ in range(round(EFFECT_S / LOOK_S)):
             await asyncio.sleep(LOOK_S)

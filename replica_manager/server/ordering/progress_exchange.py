@@ -1,6 +1,6 @@
 """Members report how far their logs have advanced and remember each other's reports, to detect a restored old log.
 
-`agreement.progress` has the rule. A `LogReport` is the first message on every link of protocol version 3, so a member
+`agreement.progress` has the rule. A `LogReport` is the first message on every link, so a member
 learns that its log is an older copy before it receives anything else from a member that knows. Further reports follow
 once a second while the log grows.
 """
@@ -17,7 +17,7 @@ import msgspec
 from agreement.identifiers import MemberId
 from agreement.progress import Seen
 from replica_manager.protocol.identifiers import member_name
-from replica_manager.protocol.peer_messages import LOG_REPORT_SINCE, LogReport
+from replica_manager.protocol.peer_messages import LogReport
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.interface import PeerHandler, PeerTransport
 from replica_manager.server.storage.clean_stop import OLDER_COPY
@@ -86,10 +86,8 @@ class ProgressExchange:
 
     def _on_up(self, member: MemberId) -> None:
         self.peers[member] = None
-        spoken = self.channel.transport.version_with(member)
-        if spoken is not None and spoken.version >= LOG_REPORT_SINCE:
-            self.channel.drop_posted(member)
-            self._send(member, self._own())
+        self.channel.drop_posted(member)
+        self._send(member, self._own())
         self._handler.on_up(member)
 
     def _on_down(self, member: MemberId) -> None:

@@ -1,11 +1,7 @@
 """The greeting: the first frame from each end of a link, with the protocol versions that it supports. Pure.
 
-Version 1 has no negotiation. Its greeting is `spare-peer 1`, and it refuses any other. A newer end therefore has to
-find out beforehand whether its peer understands `Hello`. It offers `HELLO_PROTOCOL` in the TLS handshake, which selects
-it only if both ends offer it. A version 1 end offers nothing.
-
-From version 3 on, each end then sends an `Announcement` of its addresses. It is a frame of its own, because older ends
-limit the greeting to 64 bytes.
+Each end offers `HELLO_PROTOCOL` in the TLS handshake. After the greeting, it sends an `Announcement` of its addresses.
+That is a frame of its own, because a greeting has at most 64 bytes.
 
 Source: RFC 7301 (application-layer protocol negotiation); docs/internals/decisions.md, 0026.
 """
@@ -13,17 +9,11 @@ Source: RFC 7301 (application-layer protocol negotiation); docs/internals/decisi
 import msgspec
 
 from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, VersionRange
+from replica_manager.protocol.version import FLOOR_VERSION, NEWEST_VERSION, PREVIOUS_RELEASE, VersionRange
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 
 HELLO_PROTOCOL = "spare-hello"
-HELLO_SINCE = 2
-"""The first protocol version that sends `Hello`."""
-FIRST_GREETING = b"spare-peer 1"
-"""The greeting of protocol version 1."""
 GREETING_BYTES_MAX = 64
-ANNOUNCEMENT_SINCE = 3
-"""The first protocol version that sends `Announcement`."""
 ANNOUNCEMENT_BYTES_MAX = 4096
 _PREFIX = b"spare-peer "
 RELEASE_LENGTH_MAX = 24
@@ -58,34 +48,21 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """See `system.processor.visible_features`. Empty for a witness, and up to release 0.5.0."""
 
 
-DEFAULT_HELLO = Hello(OLDEST_VERSION, NEWEST_VERSION, "")
-FIRST_HELLO = Hello(1, 1, "")
-"""The meaning of `FIRST_GREETING`."""
+DEFAULT_HELLO = Hello(FLOOR_VERSION, NEWEST_VERSION, "")
 
 
-def greeting_of(own: Hello, *, is_hello_known: bool) -> bytes:
-    """Return the first frame to send. `is_hello_known` is whether the handshake selected `HELLO_PROTOCOL`.
-
-    Raises:
-        LinkRefused: the peer supports only version 1, which this member no longer accepts.
-    """
-    if not is_hello_known:
-        _common(own, FIRST_HELLO)
-        return FIRST_GREETING
+def greeting_of(own: Hello) -> bytes:
+    """Return the first frame to send."""
     release = own.release.encode("ascii", "replace")[:RELEASE_LENGTH_MAX].decode()
     return _PREFIX + msgspec.msgpack.encode(Hello(own.oldest, own.newest, release, own.announces))
 
 
-def read_greeting(frame: bytes, own: Hello, *, is_hello_known: bool) -> tuple[Hello, int]:
+def read_greeting(frame: bytes, own: Hello) -> tuple[Hello, int]:
     """Return the peer's greeting and the protocol version of the link.
 
     Raises:
         LinkRefused: the frame is not a greeting, or the two ends have no version in common.
     """
-    if not is_hello_known:
-        if frame != FIRST_GREETING:
-            raise LinkRefused(RefusalReason.PROTOCOL, f"expected the greeting {FIRST_GREETING!r}, got {frame!r}")
-        return FIRST_HELLO, _common(own, FIRST_HELLO)
     if not frame.startswith(_PREFIX):
         raise LinkRefused(RefusalReason.PROTOCOL, f"expected a SPARE greeting, got {frame!r}")
     try:
@@ -113,5 +90,8 @@ def read_announcement(frame: bytes) -> Announcement:
 def _common(own: Hello, other: Hello) -> int:
     version = own.range.common_with(other.range)
     if version is None:
-        raise LinkRefused(RefusalReason.VERSION, f"the peer supports {other.range}, this member supports {own.range}")
+        detail = f"the peer supports {other.range}, this member supports {own.range}"
+        if other.newest < FLOOR_VERSION:
+            detail += f"; upgrade the cell to release {PREVIOUS_RELEASE} and protocol version {FLOOR_VERSION} first"
+        raise LinkRefused(RefusalReason.VERSION, detail)
     return version

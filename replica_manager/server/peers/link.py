@@ -16,10 +16,10 @@ from typing import Final
 import msgspec
 
 from agreement.identifiers import MemberId
+from replica_manager.protocol.version import TOO_OLD
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.hello import (
     ANNOUNCEMENT_BYTES_MAX,
-    ANNOUNCEMENT_SINCE,
     DEFAULT_HELLO,
     GREETING_BYTES_MAX,
     HELLO_PROTOCOL,
@@ -57,7 +57,7 @@ class PeerLink:
         """Create one end of a link.
 
         Args:
-            context: has this member's keys, and offers `HELLO_PROTOCOL` if this end sends `Hello`.
+            context: has this member's keys, and offers `HELLO_PROTOCOL`.
             is_dialer: whether this end opened the connection.
             accept: maps the identity in the peer's certificate to a member, or raises `LinkRefused`.
             frame_bytes_max: the size limit of a frame.
@@ -69,7 +69,7 @@ class PeerLink:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=not is_dialer)
         self._accept = accept
         self._frame_bytes_max = frame_bytes_max
-        self._own = msgspec.structs.replace(own, announces=bool(announcement) and own.newest >= ANNOUNCEMENT_SINCE)
+        self._own = msgspec.structs.replace(own, announces=bool(announcement))
         self._own_announcement = announcement
         self.is_dialer = is_dialer
         self._plain = bytearray()
@@ -135,11 +135,9 @@ class PeerLink:
 
     def _greet(self) -> None:
         self.member = self._accept(peer_identity(self._tls))
-        self._tls.write(join_frames([greeting_of(self._own, is_hello_known=self._is_hello_known)]))
-
-    @property
-    def _is_hello_known(self) -> bool:
-        return self._tls.selected_alpn_protocol() == HELLO_PROTOCOL
+        if self._tls.selected_alpn_protocol() != HELLO_PROTOCOL:
+            raise LinkRefused(RefusalReason.VERSION, f"the peer {TOO_OLD}")
+        self._tls.write(join_frames([greeting_of(self._own)]))
 
     def _decrypt(self) -> None:
         """Decrypt all complete TLS records into `_plain`."""
@@ -159,7 +157,7 @@ class PeerLink:
     def _take_greeting(self) -> None:
         if self.hello is None:
             for frame in split_frames(self._plain, GREETING_BYTES_MAX, count_max=1):
-                self.hello, self.version = read_greeting(frame, self._own, is_hello_known=self._is_hello_known)
+                self.hello, self.version = read_greeting(frame, self._own)
                 self.is_open = not (self._own.announces and self.hello.announces)
                 if not self.is_open:
                     self.send([msgspec.msgpack.encode(self._own_announcement)])

@@ -108,7 +108,7 @@ class PeerMessaging:
         assert spoken is not None, "a link that is up has exchanged greetings"
         self._record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
         self._core.on_member_version(member, spoken.version)
-        self._monitor.on_up(member, spoken.version)
+        self._monitor.on_up(member)
         if member.is_server:
             self._sent_positions.pop(member.number, None)
             self._core.on_peer_up(member.number)

@@ -23,7 +23,7 @@ from agreement.identifiers import MemberId
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.server.peers.hello import ANNOUNCEMENT_SINCE, Hello
+from replica_manager.server.peers.hello import Hello
 from replica_manager.server.peers.interface import (
     PeerCounters,
     PeerEvent,
@@ -117,7 +117,7 @@ class TlsPeerTransport:
             self._server = await loop.create_server(self._accepted, host, port)
         except OSError as error:
             raise TransportError(*port_failure(f"peer port {host}:{port}", error)) from error
-        is_announcing = self._lookup is not None and self._hello().newest >= ANNOUNCEMENT_SINCE
+        is_announcing = self._lookup is not None
         self._dialers = [
             loop.create_task((self._dial if member < self._own else self._announce)(peer), name=f"dial-{member}")
             for member, peer in self._peers.items()

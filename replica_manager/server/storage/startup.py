@@ -132,7 +132,7 @@ class ServerLog:
         if self.member_state is not MemberState.RETURNING or self.start.compacted_change:
             return
         self.imported, checkpoint = read_import(self.storage), self.start.cell
-        if checkpoint is None or not may_hide_changes(self.storage, checkpoint, self._config.cell.max_protocol_version):
+        if checkpoint is None or not may_hide_changes(self.storage, checkpoint):
             return
         if not self._is_loss_accepted:
             self.start = self.start._replace(compacted_change=1)

@@ -64,11 +64,11 @@ def put_disks_seen(*, may_be_empty: bool) -> Write:
     return Put(_SEEN_KEY, _POSITION.pack(0 if may_be_empty else 1))
 
 
-def may_hide_changes(storage: StableStorage, checkpoint: CellState | None, newest_version: int) -> bool:
+def may_hide_changes(storage: StableStorage, checkpoint: CellState | None) -> bool:
     """Return whether requests were compacted without a note of whether they have changed the state."""
     if checkpoint is None or not checkpoint.last_timestamp_us or list(storage.scan(_CHANGE_KEY, _CHANGE_KEY + b"0")):
         return False
-    return checkpoint.version < _CHANGES_NOTED_SINCE <= newest_version or not checkpoint.mode.has_passive_replicas
+    return checkpoint.version < _CHANGES_NOTED_SINCE or not checkpoint.mode.has_passive_replicas
 
 
 def _read_compacted_change(storage: StableStorage) -> int:

@@ -28,6 +28,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import ManagerMessage, Part
 from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.protocol.version import FLOOR_VERSION
 from replica_manager.server.transfer.part_spool import UpdateSpool
 from tests.simulation.fake_domain import DomainDied, FakeDomain
 from tests.simulation.fake_part_spool import MemorySpool
@@ -83,6 +84,14 @@ def core_settings(
     )
 
 
+def state_at(version: int, settings: CoreSettings) -> CellState:
+    """Return the state of a new cell as if it had begun at `version`. No entry for the floor then shifts positions."""
+    mode = settings.mode
+    state = CellState(mode.f, settings.client_table_entries_max, settings.clock_start_us, mode.name, mode.determinism)
+    state.version = version
+    return state
+
+
 def new_core(
     settings: CoreSettings,
     now_ms: int,
@@ -103,6 +112,7 @@ def new_core(
         backlog_store=UpdateSpool(MemorySpool()),
         has_own_disk=lambda _domain: False,
     )
+    cell = cell or state_at(FLOOR_VERSION, settings)
     core = ManagerCore(settings, replace(usual, **hooks), now_ms, member_state, cell, run_id)
     return core
 

@@ -14,10 +14,9 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName
 from replica_manager.protocol.peer_messages import StatusMessage
-from tests.replica_manager.core.lockstep_cell import LockstepCell, core_settings, new_core
+from replica_manager.protocol.version import FLOOR_VERSION
+from tests.replica_manager.core.lockstep_cell import LockstepCell, core_settings, new_core, state_at
 from tests.simulation.fake_domain import FakeDomain
-
-CLIENTS_MAX = 1000
 
 
 class RestartedCell(LockstepCell):
@@ -112,7 +111,7 @@ class RestartedCell(LockstepCell):
 
 
 def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: int, run_id: int) -> ManagerCore:
-    cell = CellState(settings.mode.f, CLIENTS_MAX, mode=settings.mode.name)
+    cell = state_at(FLOOR_VERSION, settings)
     for sequence, entry in enumerate(agreed[:base], 1):
         apply(cell, sequence, entry)
     core = new_core(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), run_id)
@@ -123,7 +122,7 @@ def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: in
 
 def domain_at(name: str, agreed: Sequence[Entry | Change], cursor: int, f: int = 1) -> FakeDomain:
     """Return a domain that has executed everything before `cursor`."""
-    cell, domain = CellState(f, CLIENTS_MAX), FakeDomain(name)
+    cell, domain = state_at(FLOOR_VERSION, core_settings(0, f)), FakeDomain(name)
     for sequence, entry in enumerate(agreed[: cursor - 1], 1):
         for effect in apply(cell, sequence, entry):
             if isinstance(effect, RequestAccepted):

@@ -13,13 +13,13 @@ from agreement.changes import Entry, ServerJoined, ServerLeft
 from agreement.identifiers import MemberId
 from replica_manager.core.cell.entries import (
     NEWEST_TAG_OF_VERSION,
+    TAG_BYTE,
     CellEntry,
     EntryError,
-    SkipConsent,
+    VersionForced,
     VersionRaised,
     decode_entry,
     encode_entry,
-    is_known_to,
 )
 from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.cell.transitions.apply import apply
@@ -27,7 +27,7 @@ from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.version_upgrade import VersionUpgrade
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
+from replica_manager.protocol.version import FLOOR_VERSION, NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.storage.member_log import put_version, require_readable
 from replica_manager.server.storage.stored_state import put_checkpoint, read_checkpoint
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
@@ -35,6 +35,7 @@ from tests.simulation.fake_storage import FakeStableStorage
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 RAISED = VersionRaised(2, 0)
+OLD, NEW = FLOOR_VERSION, NEWEST_VERSION
 
 
 def let_speak(cell: LockstepCell, *versions: int) -> None:
@@ -58,43 +59,43 @@ def test_the_lowest_live_server_raises_the_version_when_all_speak_it_and_the_cel
     client = cell.open_client(1, sink)
     cell.submit(1, sink, client, 1, b"set a 1")
     cell.pass_time(3_000)
-    assert versions(cell) == [1, 1], "nobody was heard"
-    let_speak(cell, 2, 2)
+    assert versions(cell) == [OLD, OLD], "nobody was heard"
+    let_speak(cell, NEW, NEW)
     cell.pass_time(3_000)
-    assert versions(cell) == [2, 2]
-    assert [event["version"] for event in cell.told("version_raised")] == [2, 2]
+    assert versions(cell) == [NEW, NEW]
+    assert [event["version"] for event in cell.told("version_raised")] == [NEW, NEW]
     cell.submit(1, sink, client, 2, b"set a 2")
     assert len(sink.replies) == 2
     assert cell.cores[0].cell.digest() == cell.cores[1].cell.digest()
 
 
-@pytest.mark.parametrize("spoken", [(1, 2), (2, 1), (1, 1)])
+@pytest.mark.parametrize("spoken", [(OLD, NEW), (NEW, OLD), (OLD, OLD)])
 def test_with_one_old_server_the_cell_stays_at_its_version(spoken: tuple[int, int]) -> None:
     """Whichever it is."""
     cell = LockstepCell()
     let_speak(cell, *spoken)
     cell.pass_time(5_000)
-    assert versions(cell) == [1, 1]
+    assert versions(cell) == [OLD, OLD]
 
 
 def test_a_refused_raise_is_ordered_anew_and_not_tried_again_blindly() -> None:
     """Agreement's queue was full; meanwhile a member may have gone."""
     core = LockstepCell().cores[0]
-    core.parts.upgrade.on_up(S1, 2)
+    core.parts.upgrade.on_up(S1, NEW)
     core.on_timer(1_000)
     (proposal,) = core.take_output().proposals
-    assert decode_entry(proposal) == VersionRaised(2, core.cell.sequence)
+    assert decode_entry(proposal) == VersionRaised(NEW, core.cell.sequence)
     core.on_proposal_refused(proposal)
     core.parts.upgrade.on_down(S1)
     core.on_timer(3_000)
     assert core.take_output().proposals == []
-    core.parts.upgrade.on_up(S1, 2)
+    core.parts.upgrade.on_up(S1, NEW)
     core.on_timer(3_050)
     assert core.take_output().proposals == [proposal]
 
 
 def raising(cell: CellState | None = None, newest: int = 2) -> VersionUpgrade:
-    return VersionUpgrade(0, 1, newest, cell or CellState(1, 10))
+    return VersionUpgrade(0, 1, newest, cell or CellState(1, 10), 0)
 
 
 def test_a_witness_counts_like_a_server() -> None:
@@ -124,6 +125,68 @@ def test_a_server_raises_no_farther_than_it_may_speak_itself() -> None:
     assert one.common == 1
 
 
+# -- the floor -------------------------------------------------------------------------------------------------------
+
+
+def below_floor(server: int = 0, member_state: MemberState = MemberState.SERVING, f: int = 1) -> ManagerCore:
+    return new_core(core_settings(server, f), 0, member_state, CellState(f, 10), run_id=7)
+
+
+def proposed(core: ManagerCore) -> list[CellEntry]:
+    return [decode_entry(payload) for payload in core.take_output().proposals]
+
+
+def deliver(core: ManagerCore, entry: CellEntry, server: int = 0) -> None:
+    core.deliver(core.cell.sequence + 1, Entry(server, 1, core.cell.sequence + 1, encode_entry(entry)))
+
+
+def test_v4_a_new_cell_orders_the_floor_first_and_then_what_has_waited() -> None:
+    lowest, other = below_floor(0), below_floor(1)
+    for core in (lowest, other):
+        core.order_checkpoint(1)
+        core.order_checkpoint(2)
+    (raised,) = proposed(lowest)
+    assert (type(raised), raised.version, proposed(other)) == (VersionRaised, FLOOR_VERSION, [])
+    for core in (lowest, other):
+        deliver(core, raised)
+        assert [entry.token for entry in proposed(core)] == [1, 2]
+        assert proposed(core) == []
+
+
+def test_v4_the_floor_is_proposed_again_until_it_is_delivered() -> None:
+    core = below_floor()
+    (payload,) = core.take_output().proposals
+    core.on_proposal_refused(payload)
+    core.on_timer(999)
+    assert proposed(core) == []
+    core.on_timer(1_000)
+    assert core.take_output().proposals == [payload]
+
+
+@pytest.mark.parametrize("member_state", [MemberState.RETURNING, MemberState.LEARNING])
+def test_v4_a_server_that_only_reads_the_log_proposes_no_floor(member_state: MemberState) -> None:
+    output = below_floor(0, member_state).take_output()
+    assert (output.proposals, output.sends) == ([], [])
+
+
+def test_v4_the_floor_is_forced_only_after_an_entry_of_this_process_was_ignored() -> None:
+    """An ignored entry of an earlier process may be followed by one that worked, and by servers of 0.5.0."""
+    core = below_floor(f=2)
+    (own,) = proposed(core)
+    core.deliver(1, ServerLeft(2, False))
+    deliver(core, VersionRaised(FLOOR_VERSION, 0))
+    deliver(core, own, server=1)
+    assert proposed(core) == []
+    deliver(core, own)
+    assert (proposed(core), proposed(core)) == ([VersionForced(FLOOR_VERSION)], [])
+    deliver(core, VersionForced(FLOOR_VERSION))
+    assert core.cell.version == FLOOR_VERSION
+
+
+def test_v4_a_forced_floor_never_lowers_the_version() -> None:
+    assert order(CellState(1, 10), VersionRaised(NEW, 0), VersionForced(OLD)).version == NEW
+
+
 # -- what it does ----------------------------------------------------------------------------------------------------
 
 
@@ -148,7 +211,7 @@ def test_the_version_never_falls() -> None:
 
 
 def test_at_version_1_the_state_has_the_bytes_that_it_always_had() -> None:
-    """Releases of version 1 compare digests with ours and read our snapshots; at version 2 the version is in both."""
+    """A stored log has digests of that state; at version 2 the version is in both."""
     one, two = CellState(1, 10), order(CellState(1, 10), RAISED)
     assert len(msgspec.msgpack.decode(one.encode())[0]) == 5
     assert msgspec.msgpack.decode(two.encode())[0][5:] == [2]
@@ -160,8 +223,8 @@ def test_at_version_1_the_state_has_the_bytes_that_it_always_had() -> None:
 
 
 def held_back(member_state: MemberState = MemberState.SERVING, cell: CellState | None = None) -> ManagerCore:
-    """Return a server that may speak version 1 only, as a program that knows no other one."""
-    return new_core(replace(core_settings(1, 1), newest_version=1), 0, member_state, cell)
+    """Return a server that may speak version 1 only."""
+    return new_core(replace(core_settings(1, 1), newest_version=1), 0, member_state, cell or CellState(1, 10))
 
 
 def test_a_server_exits_when_the_log_raises_the_version_beyond_its_own() -> None:
@@ -223,10 +286,7 @@ def test_the_version_of_an_entry_is_seen_in_its_bytes(kind: type) -> None:
     fields = len(msgspec.structs.fields(kind))
     payload = bytes([0x90 | fields + 1, tag_of(kind)])
     assert msgspec.msgpack.encode([tag_of(kind)] + [0] * fields).startswith(payload)
-    assert is_known_to(1, payload) == (tag_of(kind) < tag_of(VersionRaised))
-    assert is_known_to(2, payload) == (tag_of(kind) <= tag_of(SkipConsent))
-    assert is_known_to(3, payload) == (tag_of(kind) < 60)
-    assert is_known_to(NEWEST_VERSION, payload)
+    assert payload[TAG_BYTE] == tag_of(kind)
 
 
 def test_a_server_exits_before_it_proposes_an_entry_that_is_too_new() -> None:
@@ -234,8 +294,8 @@ def test_a_server_exits_before_it_proposes_an_entry_that_is_too_new() -> None:
     core = LockstepCell().cores[0]
     core.order_activation(DomainId("s0.g2"))
     assert core.take_output().proposals
-    core.parts.output.proposals.append(encode_entry(RAISED))
-    with pytest.raises(AssertionError, match="too new for version 1"):
+    core.parts.output.proposals.append(encode_entry(VersionForced(NEW)))
+    with pytest.raises(AssertionError, match="too new for version 6"):
         core.take_output()
 
 

@@ -87,13 +87,13 @@ def test_differing_votes_are_a_stall_only_if_the_next_request_fails_too() -> Non
 
 def test_a_member_that_stops_reporting_is_missing_although_its_connection_is_open() -> None:
     one = Watched()
-    one.monitor.on_up(S1, 2)
-    one.monitor.on_up(W0, 3)
+    one.monitor.on_up(S1)
+    one.monitor.on_up(W0)
     assert one.after(60_000, step_ms=60_000).hears[S0] == {S1, W0}, "this process was paused"
-    assert one.after(5_000).hears[S0] == {S1}
-    assert set(one.posted) == {W0}, "an older program would end the link"
+    assert one.after(5_000).hears[S0] == set()
+    assert set(one.posted) == {S1, W0}
     one.monitor.on_links(W0, Links(1, [S0]))
-    assert one.after(0).hears == {S0: {S1, W0}, W0: {S0}}
+    assert one.after(0).hears == {S0: {W0}, W0: {S0}}
 
 
 def test_a_witness_that_the_configuration_does_not_name_cannot_vote() -> None:

@@ -14,7 +14,6 @@ from replica_manager.core.cell.entries import ClockAccepted, decode_entry
 from replica_manager.core.health.clocks import Instant
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.peer_messages import ClockReading
-from replica_manager.protocol.version import CLOCKS_SINCE
 from tests.simulation.cell.checkers import SKEW_US, Model
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.history import History
@@ -80,7 +79,7 @@ class Clocks:
 
     def _release(self) -> None:
         for server in self._servers:
-            if server.is_serving and server.core.cell.version >= CLOCKS_SINCE:
+            if server.is_serving:
                 server.core.propose(ClockAccepted(server.wall_us))
                 server.touch()
                 return
@@ -101,8 +100,7 @@ class Clocks:
         self._check(running)
 
     def _can_compare(self, one: SimulatedServer, other: SimulatedServer) -> bool:
-        is_new = min(one.newest_version, other.newest_version) >= CLOCKS_SINCE
-        return one is not other and is_new and not self._network.is_cut(one.own, other.own)
+        return one is not other and not self._network.is_cut(one.own, other.own)
 
     def _arrive(self, sender: SimulatedServer, receiver: SimulatedServer, reading: ClockReading) -> None:
         receiver.clock_watch.on_reading(sender.own, reading, instant(receiver))
@@ -166,8 +164,6 @@ class Clocks:
 
     def _has_recovered(self, server: SimulatedServer, began_us: int) -> bool:
         cell, kinds = server.core.cell, {one.kind for one in server.clock_watch.conditions}
-        if cell.version < CLOCKS_SINCE:  # such a cell can only wait
-            return kinds <= {Kind.SERVICE_TIME_AHEAD}
         return not kinds and began_us - WRONG_US < cell.last_timestamp_us < server.wall_us + SKEW_US
 
     def _wait(self, looks: int) -> None:

@@ -110,9 +110,8 @@ def check_kept_without_proof(history: History) -> None:
         elif data["role"] == Role.RETIRED.value:
             reason = str(data["reason"])
             is_replaced = reason.startswith(("replaced by", "server ", "it was handed", UNPROVEN))
-            is_known_gone = reason.endswith("its disk is not there") and data["domain"] in history.given_up
             is_ordered = data["domain"] in history.retired_by_operator or reason == IMAGE_REJECTED
-            is_allowed = is_replaced or is_known_gone or is_ordered or data["domain"] in fresh
+            is_allowed = is_replaced or is_ordered or data["domain"] in fresh
             require(is_allowed, "suspicion alone gives nobody up", f"server {server}: {data}")
 
 

@@ -106,8 +106,6 @@ class History:
         """Domain → the one with whose disk it has booted."""
         self.resumed: list[tuple[DomainId, int, dict[bytes, bytes]]] = []
         """Each correct one of these with which a server has joined, with the cursor and the rows on its disk then."""
-        self.given_up: set[DomainId] = set()
-        """Domains whose disks were deleted, as their server was to come back as somebody new."""
         self._kinds_of_bad: dict[str, type[Misbehaviour]] = {}
         self.lethal: set[bytes] = set()
         """Payloads that kill every domain that executes them."""

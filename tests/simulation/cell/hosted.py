@@ -11,9 +11,7 @@ from exec_wrapper.protocol.wire import (
     FromWrapper,
     Read,
     SetPart,
-    SetState,
     Sync,
-    TakeState,
     ToWrapper,
 )
 from replica_manager.core.execution.power import PowerAction
@@ -32,7 +30,6 @@ from tests.simulation.cell.images import (
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
-from tests.simulation.cell.version_1 import believes_any_cursor, has_missed_a_roll_out
 from tests.simulation.detaching import SlowRead, is_slow
 from tests.simulation.fake_domain import FakeDisk, FakeDomain
 
@@ -87,15 +84,12 @@ class HostedDomains:
 
     # -- life --------------------------------------------------------------------------------------------------
 
-    def open(self, *, keep_disks: bool) -> None:
-        """A manager starts: it destroys what a former one left, with the disks or without."""
+    def open(self) -> None:
+        """A manager starts: it destroys what a former one left, and keeps the disks."""
         self.end()
         self._known.clear()
         self._ending.clear()
         self.held.clear()
-        if not keep_disks:
-            self._server.history.given_up.update(self.disks)
-            self.disks.clear()
 
     def end(self) -> None:
         """All domains end: they may have done a part of what they were handed, and written a part of that."""
@@ -195,7 +189,7 @@ class HostedDomains:
             self._server.history.ended.setdefault(domain, NO_SPACE)
             self._server.later(1000, lambda: self._fail_boot(domain, NO_SPACE))
         else:
-            if self._server.keeps_disks and domain in self._server.history.ended:
+            if domain in self._server.history.ended:
                 self._server.history.faulty.pop(domain, None)  # every rule holds for it again
             self._start(domain, disk, BOOT_US)
 
@@ -224,8 +218,6 @@ class HostedDomains:
         if replica is None or boot != self._boots[domain]:
             return  # It has ended, and its disk may have been booted again under the same name.
         hello = self._behaviour(domain).hello(replica.hello())
-        if hello is not None and hello.cursor > BELIEVABLE_MAX and believes_any_cursor(server.core):
-            hello = replica.hello()  # programs of version 1 believe every number at a restart: decision 0016
         if hello is None:
             server.later(HELLO_LIMIT_US, lambda: self._fail_boot(domain, "its wrapper says nothing"))
             return
@@ -245,9 +237,8 @@ class HostedDomains:
             if domain not in history.faulty:
                 history.faulty[domain] = history.ended[domain] = reason
             disk = self.running.pop(domain).disk
-            if self._server.keeps_disks:
-                is_clean = reason.startswith(WRAPPER_FAILED)
-                disk.lose(0 if is_clean else self._server.world.random.randint(0, disk.unsynced_count))
+            is_clean = reason.startswith(WRAPPER_FAILED)
+            disk.lose(0 if is_clean else self._server.world.random.randint(0, disk.unsynced_count))
             self._server.core.on_domain_gone(domain, reason)
             self._server.touch()
 
@@ -269,8 +260,6 @@ class HostedDomains:
                 return
             if action is PowerAction.DESTROY:
                 self.running.pop(domain, None)
-                if not server.keeps_disks:
-                    self.disks.pop(domain, None)
                 self.suspended.discard(domain)
                 self._ending.discard(domain)
             server.core.on_power_done(domain, action)
@@ -319,9 +308,6 @@ class HostedDomains:
             return
         if not self._server.history.commits_lethal and self._meets_its_end(domain):
             self.kill(domain, KILLED_BY_REQUEST)
-            return
-        if self._is_asked_too_much(domain):
-            self.kill(domain, "does not know the format of these states")
             return
         frame = self._handed[domain].popleft()
         self._say(domain, frame, self.running[domain].receive(frame))
@@ -376,15 +362,6 @@ class HostedDomains:
             self.running[domain].receive(frame)
             return "the reply is too large"
         return ""
-
-    def _is_asked_too_much(self, domain: DomainId) -> bool:
-        """Whether a domain is to read or write states of a later format than its image knows.
-
-        Programs of version 1 can keep a domain on the former image when a roll-out ends; version 2 mends that.
-        """
-        frame, newest = self._handed[domain][0], self.running[domain].newest_format
-        is_outdated = isinstance(frame, TakeState | SetState) and frame.state_format > newest
-        return is_outdated and has_missed_a_roll_out(self._server.core, self._server.history, domain)
 
     def _meets_its_end(self, domain: DomainId) -> bool:
         """Whether a domain dies of what it does now, or soon after, and its last answers have not left it.

@@ -32,7 +32,6 @@ from tests.simulation.cell.misbehaviour import (
 )
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.rules import require
-from tests.simulation.cell.version_1 import has_missed_a_roll_out
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
@@ -205,11 +204,7 @@ def check_images(servers: Sequence[SimulatedServer], history: History) -> None:
         for record in (*cell.domains_in(Role.ACTIVE), *cell.domains_in(Role.PASSIVE)):
             wanted = cell.roll_outs.settled.get(record.server, "")
             is_undecided = cell.roll_outs.current is not None  # it waits for a server that is away
-            is_allowed = (
-                record.image in (images_in(wanted) or [""])
-                or is_undecided
-                or has_missed_a_roll_out(server.core, history, record.domain)
-            )
+            is_allowed = record.image in (images_in(wanted) or [""]) or is_undecided
             require(is_allowed, "images", f"{record}, settled is {wanted}")
         own = {record.image for record in copies(cell) if record.server == server.number}
         pair = images_in(cell.roll_outs.settled.get(server.number, ""))

@@ -6,11 +6,14 @@ The other checkers judge the outcome of a run. These stop it at the step that br
 from itertools import pairwise
 from typing import NamedTuple
 
+from agreement.changes import Change, Entry
+from replica_manager.core.cell.entries import command_name, raises_version
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import generation_of
 from replica_manager.protocol.reasons import DEMOTED
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import FLOOR_VERSION
 from tests.simulation.cell.rules import require
 
 
@@ -25,6 +28,12 @@ class Before(NamedTuple):
     @classmethod
     def of(cls, cell: CellState) -> Before:
         return cls(cell.version, cell.stable_all, cell.durable_all, bool(cell.revival.ended))
+
+
+def check_floor(version: int, agreed: Entry | Change) -> None:
+    """Check an entry that is ordered while the cell is at `version`."""
+    if version < FLOOR_VERSION and isinstance(agreed, Entry):
+        require(raises_version(agreed.payload), "V4: the floor comes first", command_name(agreed))
 
 
 def check_entry(before: Before, cell: CellState) -> None:

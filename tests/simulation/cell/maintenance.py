@@ -12,7 +12,7 @@ from agreement.paxos.node import Node
 from replica_manager.core.health.judgement import Facts, is_back, judge
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.identifiers import member_name
-from replica_manager.protocol.maintenance import MAINTENANCE_SINCE, Maintenance
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Links
 from replica_manager.protocol.roles import Role
@@ -59,11 +59,11 @@ class SimulatedMaintenance:
 
     # -- the tracker's links and events ------------------------------------------------------------------------
 
-    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+    def linked_peers(self) -> list[MemberId]:
         """See `Run`. Simulated witnesses take no part in maintenance."""
         server = self._server
         linked = (peer for peer in server.peers if peer.own in self._heard_by(server.own))
-        return [(peer.own, min(server.newest_version, peer.newest_version) >= MAINTENANCE_SINCE) for peer in linked]
+        return [peer.own for peer in linked]
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         """See `Run`. The message arrives at once."""
@@ -103,7 +103,6 @@ class SimulatedMaintenance:
         self._count_time()
         self.tracker.look(lambda: is_back(self._facts(self.tracker.members)))
         self._count_time()
-        self._unreported -= {member for member, knows_maintenance in self.linked_peers() if not knows_maintenance}
         self._check_bounds()
         if self.tracker.members:
             self._check_health()

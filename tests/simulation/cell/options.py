@@ -17,7 +17,7 @@ from replica_manager.core.settings import CoreSettings
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.voting.disputes import DisputeSettings
 from replica_manager.protocol.modes import Mode, ModeName, mode_of
-from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
+from replica_manager.protocol.version import FLOOR_VERSION, NEWEST_VERSION
 from tests.simulation import detaching
 from tests.simulation.cell.misbehaviour import KINDS
 
@@ -140,7 +140,7 @@ class Options:
     """Times that an active and a passive domain of one server, which share an image, begin to misbehave alike."""
     old_servers: tuple[int, ...] = ()
     """Servers that begin as the older program."""
-    old_version: int = OLDEST_VERSION
+    old_version: int = FLOOR_VERSION
     """The protocol version of the older program."""
     new_version: int = NEWEST_VERSION
     """The protocol version of the newer program."""
@@ -315,13 +315,13 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
 def draw_without_reads(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw a run in which every request is ordered. Reads would change the course of a seed that a test names.
 
-    One seed in ten starts at protocol version 1 and one in ten at version 2; some of these are upgraded while they run.
+    Two seeds in ten start with a server of the previous release; some of these are upgraded while they run.
     In all other seeds every server runs the newest version from the start.
     """
     drawn = replace(draw_pinned_options(seed, mode_name), new_version=NEWEST_VERSION)
     drawn = _draw_spool(seed, drawn)
     draw = random.Random(f"versions {seed}")
-    old_version = draw.choice((1, 2, *[NEWEST_VERSION] * 8))
+    old_version = draw.choice((FLOOR_VERSION, FLOOR_VERSION, *[NEWEST_VERSION] * 8))
     if old_version == NEWEST_VERSION:
         return _draw_determinism(seed, _draw_common_cause(seed, replace(drawn, is_upgraded=True, old_servers=())))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
@@ -348,12 +348,11 @@ def _draw_planned_stops(seed: int, drawn: Options) -> Options:
 
 
 def _draw_later_release(seed: int, drawn: Options) -> Options:
-    """Let one seed in ten start with a server of each release from version 3 on. A restart upgrades that server."""
-    for version in range(3, NEWEST_VERSION):
-        draw, tenths_left = random.Random(f"version {version} {seed}"), 11 - version
-        if not drawn.old_servers and not draw.randrange(tenths_left):
-            return replace(drawn, old_version=version, old_servers=(draw.randrange(drawn.f + 1),))
-    return drawn
+    """Give some runs with the later options a server of the previous release too. A restart upgrades that server."""
+    draw = random.Random(f"version 6 {seed}")
+    if drawn.old_servers or draw.randrange(5):
+        return drawn
+    return replace(drawn, old_servers=(draw.randrange(drawn.f + 1),))
 
 
 def _draw_spool(seed: int, drawn: Options) -> Options:
@@ -393,10 +392,9 @@ def _draw_determinism(seed: int, drawn: Options) -> Options:
 
 
 def draw_pinned_options(seed: int, mode_name: ModeName = "spare") -> Options:
-    """Draw a run at the released versions 1 and 2; a baseline gets only what it has and tolerates.
+    """Draw a run at the version of the previous release; a baseline gets only what it has and tolerates.
 
-    Released versions do not change, so a seed that a test names keeps its course.  Draw options that need a newer
-    version in `draw_options`.
+    Its draws do not change, so a seed that a test names keeps its options.  Draw new options in `draw_options`.
     """
     draw = random.Random(f"options {seed}")
     f = draw.choice((1, 2))
@@ -443,7 +441,7 @@ def draw_pinned_options(seed: int, mode_name: ModeName = "spare") -> Options:
         proving_votes=draw.choice((1, 3, 8)),
         mode_name=mode_name,
     )
-    drawn = replace(drawn, is_upgraded=draw.random() < 0.6, new_version=2)
+    drawn = replace(drawn, is_upgraded=draw.random() < 0.6, new_version=FLOOR_VERSION)
     drawn = replace(drawn, old_servers=tuple(server for server in range(f + 1) if draw.random() < 0.3))
     drawn = replace(drawn, still_servers=1 if is_faulty and draw.random() < 0.2 else 0)
     drawn = replace(drawn, is_blocking=draw.random() < 0.25)
@@ -470,7 +468,7 @@ _CRASHES_ALONE: Mapping[str, Any] = {
 
 
 def quiet(f: int) -> Options:
-    """Nothing goes wrong but what a test does.  The cell is at version 1; with `is_upgraded`, at the newest."""
+    """Nothing goes wrong but what a test does.  The cell is at the floor; with `is_upgraded`, at the newest."""
     drawn = replace(draw_pinned_options(0), new_version=NEWEST_VERSION)
     off = {
         name: type(getattr(drawn, name))()

@@ -38,6 +38,7 @@ from replica_manager.core.voting.catch_up import CatchUp
 from replica_manager.core.voting.vote_count import Pending, VoteOutcome
 from replica_manager.core.voting.voter import Contradiction
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.options import Options
@@ -338,6 +339,14 @@ class RaisesUnheard(VersionUpgrade):
         self.common = self._newest
 
 
+class HoldsNothingBack(VersionUpgrade):
+    """Proposes other entries below the floor."""
+
+    def reach_floor(self, now_ms: int, member_state: MemberState, output: CoreOutput) -> None:
+        if not output.proposals and now_ms > 100:
+            super().reach_floor(now_ms, member_state, output)
+
+
 def plan_without_guards(server: SimulatedServer) -> None:
     """A planner that demotes too many, and a cell that lets it."""
     server.core.parts.faults.__class__ = DemotesBelowThreshold
@@ -427,6 +436,7 @@ FAULT_CANARIES = {
     "keeps-for-whoever-stands-still": Canary(
         keep_for_whoever_stands_still, "kept", lambda options: options.still_servers > 0
     ),
+    "orders-below-the-floor": Canary(in_part("upgrade", HoldsNothingBack), "^V4"),
     "raises-unheard": Canary(
         in_part("upgrade", RaisesUnheard), "version", lambda options: options.is_upgraded and bool(options.old_servers)
     ),

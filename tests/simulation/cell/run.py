@@ -6,7 +6,6 @@ from typing import Any
 from agreement.identifiers import Identity, MemberId
 from replica_manager.protocol.modes import ModeName
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import READS_SINCE
 from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model
@@ -24,7 +23,6 @@ from tests.simulation.cell.resumed import check_resumed
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.settled_model import SettledModel, check_best_effort
-from tests.simulation.cell.version_1 import has_retired_too_many
 from tests.simulation.cell.world import World
 
 SAFETY_PHASE_US = 6_500_000
@@ -171,7 +169,7 @@ class Run:
     def _read_again(self, reads: ReadOptions) -> None:
         """Whatever has happened, a whole cell of correct domains returns to unordered reads."""
         history, cell = self.history, self.live[0].core.cell
-        is_whole = len(self.live) == len(self.servers) and cell.version >= READS_SINCE and self._is_at_rest()
+        is_whole = len(self.live) == len(self.servers) and self._is_at_rest()
         has_faulty = any(record.domain in history.faulty for record in cell.domains_in(Role.ACTIVE))
         if not is_whole or has_faulty or reads.plain_share:
             return
@@ -192,16 +190,8 @@ class Run:
         return self.faults.pending_count == 0 and not self.faults.budget.is_poisoned and self._is_finished()
 
     def _is_lost(self) -> bool:
-        """Whether a request killed more domains than the cell can go on without: it answers nothing then.
-
-        Programs of version 1 can also take an unproven domain out when a server leaves, though too few are left without
-        it; version 2 mends that.
-        """
-        return self.faults.operator.has_lost or any(
-            server.core.cell.version == 1
-            and has_retired_too_many(server.core, len(domain_checkers.present_voters(server)))
-            for server in self.live
-        )
+        """Whether a request killed more domains than the cell can go on without: it answers nothing then."""
+        return self.faults.operator.has_lost
 
     def _is_at_rest(self) -> bool:
         if self.faults.pending_count or not self._is_finished():

@@ -16,7 +16,6 @@ from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotW
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
-from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.execution.request_log import RequestRecord
@@ -48,7 +47,7 @@ from tests.simulation.cell.exported import ExportedFile
 from tests.simulation.cell.history import History
 from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.images import first_images
-from tests.simulation.cell.invariants import Before, check_core, check_entry
+from tests.simulation.cell.invariants import Before, check_core, check_entry, check_floor
 from tests.simulation.cell.local_parts import LocalParts
 from tests.simulation.cell.maintenance import SimulatedMaintenance
 from tests.simulation.cell.member import SimulatedMember
@@ -121,7 +120,7 @@ class SimulatedServer(SimulatedMember):
             self.history.event(self.number, "memory lost")
         if self.options.is_upgraded and self.life:
             self.newest_version = self.options.new_version
-        if memory.member_state is MemberState.LEARNING and self.keeps_disks:
+        if memory.member_state is MemberState.LEARNING:
             self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
         witnesses = [one.member for one in self._members if not one.member.is_server]
         settings = self.options.core_settings(self.number)
@@ -162,7 +161,7 @@ class SimulatedServer(SimulatedMember):
         self.begin_process_run(node)
         if memory.member_state is MemberState.LEARNING:
             self.write((delete_all_checkpoints(), put_no_disk_is_empty()), lambda: None)
-        self.hosted.open(keep_disks=memory.member_state is MemberState.RETURNING or self.keeps_disks)
+        self.hosted.open()
         if memory.member_state is MemberState.SERVING:
             images = first_images(list(self.core.feeds), self.options)
             for domain in self.core.feeds:
@@ -265,11 +264,6 @@ class SimulatedServer(SimulatedMember):
         self.world.after(self.world.random.randrange(*REJOIN_US), come_back)
 
     @property
-    def keeps_disks(self) -> bool:
-        """Whether its program asks before it deletes a disk; the released ones delete it with its domain."""
-        return self.newest_version >= FIRST_VERSION_OF_REVIVAL
-
-    @property
     def is_serving(self) -> bool:
         """Whether clients can connect."""
         return self.is_up and self.core.member_state is MemberState.SERVING
@@ -314,8 +308,7 @@ class SimulatedServer(SimulatedMember):
         self.core.on_timer(self.world.now_ms)
         if self.maintenance is not None:
             self.maintenance.look()
-        if self.keeps_disks:
-            self.hosted.sweep()
+        self.hosted.sweep()
         for peer in self._peers():
             if self._told.get(peer) != self.core.position:
                 self._tell_position(peer)
@@ -380,6 +373,7 @@ class SimulatedServer(SimulatedMember):
                 rolling = self.core.cell.roll_outs.current
                 proving = "" if rolling is None else rolling.proving
                 before = Before.of(self.core.cell)
+                check_floor(before.version, delivery.entry)
                 try:
                     self.core.deliver(delivery.sequence, delivery.entry)
                 except ReleaseTooOld as error:

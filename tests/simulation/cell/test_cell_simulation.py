@@ -9,10 +9,8 @@ import pytest
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
-from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.version import NEWEST_VERSION
+from replica_manager.protocol.version import FLOOR_VERSION, NEWEST_VERSION
 from tests.simulation.cell import checkers
-from tests.simulation.cell.domain_checkers import check_kept_without_proof
 from tests.simulation.cell.history import Operation
 from tests.simulation.cell.images import check_alone
 from tests.simulation.cell.options import draw_pinned_options, quiet
@@ -59,11 +57,11 @@ def test_the_drawn_options_are_as_promised() -> None:
 
 
 @pytest.mark.slow
-def test_each_released_version_gets_one_seed_in_ten() -> None:
+def test_a_third_of_the_seeds_start_with_the_previous_release() -> None:
     drawn = [draw_options(seed) for seed in range(1000)]
     first = Counter(options.old_version if options.old_servers else options.new_version for options in drawn)
-    assert set(first) == set(range(1, NEWEST_VERSION + 1))
-    assert all(70 < first[version] < 130 for version in range(1, NEWEST_VERSION))
+    assert set(first) == {FLOOR_VERSION, NEWEST_VERSION}
+    assert 300 < first[FLOOR_VERSION] < 420
     assert all(options.is_upgraded for options in drawn if not options.old_servers)
 
 
@@ -125,18 +123,6 @@ def test_a_second_domain_on_an_unproven_image_is_found_unless_its_server_has_lef
         check_alone(booting)
     booting.core.cell.members[other.number].is_live = False
     check_alone(booting)
-
-
-@pytest.mark.slow
-def test_a_domain_without_a_disk_is_known_to_be_gone_if_its_server_had_given_it_up() -> None:
-    run = quiet_run()
-    name = DomainId("s1.g1")
-    data = {"domain": name, "role": "retired", "reason": "it could not be booted: its disk is not there", "sequence": 1}
-    run.history.core_event(1, "role_changed", data, run.world.now_us)
-    with pytest.raises(RuleBroken, match="suspicion alone"):
-        check_kept_without_proof(run.history)
-    run.history.given_up.add(name)
-    check_kept_without_proof(run.history)
 
 
 @pytest.mark.slow

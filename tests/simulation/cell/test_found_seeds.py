@@ -12,31 +12,14 @@ from replica_manager.core.membership.cell_restart import CellRestart
 from replica_manager.core.recovery.learner_watch import LearnerWatch
 from replica_manager.core.recovery.repair import Booting
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.roles import Role
 from replica_manager.server.storage.stored_state import LogCompactor
 from tests.simulation.cell.hosted import HostedDomains
-from tests.simulation.cell.images import check_images
 from tests.simulation.cell.options import Options, draw_options, draw_pinned_options, draw_without_reads
 from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.run import Run
 from tests.simulation.marks import Mark, reaching
 
 pytestmark = pytest.mark.long
-
-
-def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has_changed_since() -> None:
-    """In this seed a repair overtakes a roll-out, and a recovery then makes the repaired domain active."""
-    run = Run(70004230, draw_pinned_options(70004230), with_empty_batches)
-    situation = Mark(
-        check_images,
-        "require(is_allowed",
-        "record.image != wanted and record.role is Role.ACTIVE and cell.version == 1",
-    )
-    with reaching(situation):
-        run.go()
-    cell = run.live[0].core.cell
-    assert cell.version == 1
-    assert any(one.image != cell.roll_outs.settled[one.server] for one in cell.domains_in(Role.ACTIVE))
 
 
 def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_that_prove_it() -> None:

@@ -17,8 +17,8 @@ from replica_manager.core.cell.entries.codec import (
     command_name,
     decode_entry,
     encode_entry,
-    is_known_to,
     is_offer,
+    raises_version,
 )
 from replica_manager.core.cell.entries.faults import (
     AutoResolve,
@@ -36,7 +36,14 @@ from replica_manager.core.cell.entries.faults import (
     Stopped,
     Suspected,
 )
-from replica_manager.core.cell.entries.lifecycle import Paused, RebootWanted, RestartBegun, Restarted, VersionRaised
+from replica_manager.core.cell.entries.lifecycle import (
+    Paused,
+    RebootWanted,
+    RestartBegun,
+    Restarted,
+    VersionForced,
+    VersionRaised,
+)
 from replica_manager.core.cell.entries.recovery import (
     DomainReady,
     HaltRollOut,
@@ -106,11 +113,12 @@ __all__ = [
     "Stopped",
     "Suspected",
     "Switch",
+    "VersionForced",
     "VersionRaised",
+    "raises_version",
     "Void",
     "command_name",
     "decode_entry",
     "encode_entry",
-    "is_known_to",
     "is_offer",
 ]

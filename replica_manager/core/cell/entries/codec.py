@@ -20,7 +20,14 @@ from replica_manager.core.cell.entries.faults import (
     Suspected,
 )
 from replica_manager.core.cell.entries.images import RejectImage, ReplyDisputed
-from replica_manager.core.cell.entries.lifecycle import Paused, RebootWanted, RestartBegun, Restarted, VersionRaised
+from replica_manager.core.cell.entries.lifecycle import (
+    Paused,
+    RebootWanted,
+    RestartBegun,
+    Restarted,
+    VersionForced,
+    VersionRaised,
+)
 from replica_manager.core.cell.entries.recovery import (
     DomainReady,
     HaltRollOut,
@@ -78,6 +85,7 @@ CellEntry = (
     | ReplyDisputed
     | RejectImage
     | VersionRaised
+    | VersionForced
     | SkipConsent
     | Settle
     | Void
@@ -127,9 +135,9 @@ def decode_entry(payload: bytes) -> CellEntry:
         raise EntryError(f"the agreed log contains an invalid entry: {error}") from error
 
 
-def is_known_to(version: int, payload: bytes) -> bool:
-    """Whether every release that supports protocol `version` can decode this entry."""
-    return payload[TAG_BYTE] <= NEWEST_TAG_OF_VERSION[version]
+def raises_version(payload: bytes) -> bool:
+    """Whether the payload is a `VersionRaised` or a `VersionForced`."""
+    return payload[TAG_BYTE] in (VersionRaised.__struct_config__.tag, VersionForced.__struct_config__.tag)
 
 
 def is_offer(payload: bytes) -> bool:

@@ -45,9 +45,17 @@ class Paused(BaseEntry, frozen=True, tag=43):
 class VersionRaised(BaseEntry, frozen=True, tag=27):
     """Raises the cell's protocol version from this position on.
 
-    The lowest live server proposes it, and only after every member has announced that it supports the version.
+    The lowest live server proposes it: for `FLOOR_VERSION` at once, and for a higher one only after every member has
+    announced that it supports the version.
     """
 
     version: int
     """One of the versions in `protocol.version`."""
     seen: int
+    """Has no effect on the cell state. The proposer recognizes its own entry by it."""
+
+
+class VersionForced(BaseEntry, frozen=True, tag=120):
+    """Like `VersionRaised`, but also while a server is out. Proposed only in a cell below `FLOOR_VERSION` (V4)."""
+
+    version: int

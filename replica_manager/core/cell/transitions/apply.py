@@ -20,6 +20,7 @@ from replica_manager.core.cell.effects import (
     Effect,
     MembershipChanged,
     ProgressMade,
+    RaiseIgnored,
     RequestAccepted,
     RequestRefused,
     RequestRepeated,
@@ -65,6 +66,7 @@ from replica_manager.core.cell.entries import (
     Stopped,
     Suspected,
     Switch,
+    VersionForced,
     VersionRaised,
     Void,
     decode_entry,
@@ -171,7 +173,7 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             return apply_closed(cell, agreed.server, point, digests)
         case RebootWanted() | Paused():
             return apply_reboot(cell, sequence, agreed.server, entry)
-        case VersionRaised():
+        case VersionRaised() | VersionForced():
             return apply_raised(cell, entry)
         case ClockAccepted():
             return _apply_clock_accepted(cell, entry)
@@ -362,16 +364,18 @@ def _apply_dissented(cell: CellState, sequence: int, entry: Dissented) -> tuple[
     return cell.settlement.apply_dissent(sequence, entry, cell.table)
 
 
-def apply_raised(cell: CellState, entry: VersionRaised) -> tuple[Effect, ...]:
-    """Raise the protocol version, unless a server is out of the cell.
+def apply_raised(cell: CellState, entry: VersionRaised | VersionForced) -> tuple[Effect, ...]:
+    """Raise the protocol version. `VersionRaised` is ignored while a server is out of the cell.
 
-    The proposer saw that all servers support the version. But a server that has left since then may come back with an
+    Its proposer saw that all servers support the version. But a server that has left since then may come back with an
     older release, and could not rejoin once the version is raised.
 
-    Source: docs/internals/rules.md, V2; docs/internals/decisions.md, 0026.
+    Source: docs/internals/rules.md, V2 and V4; docs/internals/decisions.md, 0026.
     """
-    if entry.version <= cell.version or len(cell.live_servers) < cell.mode.server_count:
+    if entry.version <= cell.version:
         return ()
+    if isinstance(entry, VersionRaised) and len(cell.live_servers) < cell.mode.server_count:
+        return (RaiseIgnored(entry.seen),)
     if cell.version < FIRST_VERSION_OF_REVIVAL <= entry.version:
         cell.revival.doubtful_through = cell.sequence  # older versions do not track it
     cell.version = entry.version

@@ -9,6 +9,7 @@ import pytest
 from agreement.paxos.messages import Entry, ServerLeft
 from replica_manager.core.cell.entries import (
     FRAGMENT_TAG,
+    NEWEST_TAG_OF_VERSION,
     TAG_BYTE,
     CellEntry,
     ClockAccepted,
@@ -31,7 +32,6 @@ from replica_manager.core.cell.entries import (
     command_name,
     decode_entry,
     encode_entry,
-    is_known_to,
     is_offer,
 )
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -70,7 +70,7 @@ def test_an_offer_is_distinguished_from_every_other_entry() -> None:
 def test_an_entry_of_a_newer_version_may_not_be_ordered_in_an_older_cell() -> None:
     """A server that does not know the entry could not continue."""
     payloads = [encode_entry(entry) for entry in (HaltRollOut(1, "enough"), VersionRaised(2, 7))]
-    assert [[is_known_to(version, payload) for payload in payloads] for version in (1, 2)] == [
+    assert [[payload[TAG_BYTE] <= NEWEST_TAG_OF_VERSION[version] for payload in payloads] for version in (1, 2)] == [
         [True, False],
         [True, True],
     ]
@@ -95,7 +95,9 @@ def test_commands_have_names_for_operators() -> None:
 )
 def test_an_entry_is_known_from_the_version_that_introduced_it(entry: CellEntry, since: int) -> None:
     versions = range(1, NEWEST_VERSION + 1)
-    assert [version for version in versions if is_known_to(version, encode_entry(entry))] == [*versions[since - 1 :]]
+    assert [version for version in versions if encode_entry(entry)[TAG_BYTE] <= NEWEST_TAG_OF_VERSION[version]] == [
+        *versions[since - 1 :]
+    ]
 
 
 def test_a_fragment_is_recognised_without_decoding_it() -> None:

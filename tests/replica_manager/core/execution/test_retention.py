@@ -18,13 +18,12 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import PowerAction
-from replica_manager.core.execution.request_log import RequestLog, RequestRecord
+from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.voting.value_exchange import VALUE_BYTES_MAX
-from replica_manager.protocol.identifiers import ClientId, DomainId
-from replica_manager.protocol.peer_messages import FetchResult, Result, StateDigests
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.peer_messages import StateDigests
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.state_digest import PARTS_MAX
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
@@ -82,24 +81,10 @@ def test_a_busy_passive_replica_is_not_abandoned_for_what_it_has_confirmed() -> 
     assert "domain_gone" not in [kind for _, kind, _ in cell.events]
 
 
-def test_the_largest_messages_of_a_manager_fit_into_a_frame() -> None:
+def test_the_digests_of_the_largest_snapshot_fit_into_a_frame() -> None:
     """What a domain says must not make its manager send what a link cannot carry."""
     digests = StateDigests("s255.g4294967295", 2**63, 0, [bytes(32)] * PARTS_MAX, True, bytes(32))
-    result = Result(2**63, b"r" * (VALUE_BYTES_MAX - 1), b"u")
-    for message in (digests, result):
-        assert len(msgspec.msgpack.encode([message])) <= FRAME_BYTES_MAX
-
-
-def test_a_value_too_large_for_a_frame_is_not_sent_and_named() -> None:
-    """A frame of a domain may be configured larger than one between servers."""
-    core = core_at(0)
-    record = RequestRecord(1, ClientId(bytes(24)), 1, 1, bytes(32), b"p")
-    core.parts.requests.append(1, record)
-    record.values[b"d" * 32] = (b"r" * VALUE_BYTES_MAX, b"u")
-    core.on_peer_message(1, FetchResult(1, b"d" * 32), 0)
-    output = core.take_output()
-    assert output.sends == []
-    assert [event.data["limit"] for event in output.events] == ["value_bytes"]
+    assert len(msgspec.msgpack.encode([digests])) <= FRAME_BYTES_MAX
 
 
 def kept_values(core: ManagerCore) -> int:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.starvation import SLOWDOWN_MIN
 from replica_manager.core.faults.overload import VALID_MS, Overload
 from replica_manager.core.output import CoreOutput, NamedEvent
@@ -21,7 +20,7 @@ def measure(overload: Overload, slowdown: float, now_ms: int = NOW_MS, cpu_s: fl
 
 @pytest.fixture
 def overload() -> Overload:
-    return Overload(0, CellState(1, 100))
+    return Overload(0)
 
 
 def test_no_host_is_overloaded_before_the_first_measurement(overload: Overload) -> None:
@@ -49,13 +48,9 @@ def test_the_event_shows_the_load_with_one_decimal(overload: Overload) -> None:
     assert measure(overload, HIGH).events == [NamedEvent("host_overloaded", {"load_per_cpu": 4.3})]
 
 
-@pytest.mark.parametrize(
-    ("version", "load", "is_told"), [(2, HIGH, False), (3, HIGH, True), (4, HIGH, True), (3, 1, False)]
-)
-def test_peers_are_told_of_an_overload_if_all_know_the_message(version: int, load: float, is_told: bool) -> None:
-    cell = CellState(1, 100)
-    cell.version = version
-    assert measure(Overload(0, cell), load).broadcasts == ([Overloaded()] if is_told else [])
+@pytest.mark.parametrize(("load", "is_told"), [(HIGH, True), (1, False)])
+def test_peers_are_told_of_an_overload(load: float, is_told: bool) -> None:
+    assert measure(Overload(0), load).broadcasts == ([Overloaded()] if is_told else [])
 
 
 def test_an_overload_of_this_host_excuses_only_its_own_domains(overload: Overload) -> None:

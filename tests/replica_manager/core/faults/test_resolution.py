@@ -128,10 +128,9 @@ def test_a_domain_that_was_not_sent_the_number_has_nothing_of_it(
     assert bench.ordered() == [Consent(1, True, has_fresh)]
 
 
-def test_from_version_2_a_consent_names_its_token_and_the_domains_that_executed() -> None:
+def test_a_consent_names_its_token_and_the_domains_that_executed() -> None:
     """All servers then agree on whose votes no longer count."""
     bench = Bench()
-    bench.cell.version = 2
     bench.resolver.on_consent_wanted(1, 5, bench.output)
     assert bench.ordered() == [SkipConsent(1, 5, True, [ACTIVE], True)]
     bench.resolve("skip")
@@ -370,7 +369,6 @@ def test_a_request_from_before_a_restart_is_skipped_if_its_votes_cannot_agree() 
 
 def test_a_consent_names_the_local_domains_that_voted_and_have_stopped_since() -> None:
     bench = Bench()
-    bench.cell.version = 2
     bench.record().votes = {ACTIVE: RIGHT, PEER: b"w" * 32}
     del bench.feeds[ACTIVE]
     for sequence in (1, 9):

@@ -44,7 +44,7 @@ class Bench:
         for feed in self.feeds.values():
             feed.on_linked(1, 0)
         settings = WatchSettings(APPLIED_MS, STATE_MS, EXECUTION_MS, START_MS)
-        self.overload = Overload(0, self.cell)
+        self.overload = Overload(0)
         self.watch = DomainWatch(settings, self.cell, self.requests, self.feeds, self.overload)
         self.now_ms = NOW_MS
         self.stopped: list[tuple[DomainId, str]] = []

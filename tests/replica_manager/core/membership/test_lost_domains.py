@@ -7,14 +7,13 @@ import pytest
 
 from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import Ended, Stopped
-from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.membership.cell_restart import BOOT_AGAIN_MS, BOOT_AGAIN_MS_MIN, SETTLE_MS
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Returned
 from replica_manager.protocol.roles import Role
-from tests.replica_manager.core.membership.member_bench import A0, A1, NOW_MS, P0, P1, RUN_ID, MemberBench
+from tests.replica_manager.core.membership.member_bench import A0, NOW_MS, P0, RUN_ID, MemberBench
 
 TOKEN = 50
 
@@ -64,7 +63,6 @@ def test_lost_domains_are_retired_once_when_the_latest_loss_has_settled() -> Non
     assert tick(bench, NOW_MS + 10 * BOOT_AGAIN_MS) == CoreOutput()
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize(
     ("f", "lost", "peers", "can_continue"),
     [
@@ -80,9 +78,9 @@ def test_lost_domains_are_retired_once_when_the_latest_loss_has_settled() -> Non
     ],
 )
 def test_enough_domains_must_be_back_for_the_threshold_after_servers_without_any_have_left(
-    version: int, f: int, lost: list[DomainId], peers: dict[str, Returned], can_continue: bool
+    f: int, lost: list[DomainId], peers: dict[str, Returned], can_continue: bool
 ) -> None:
-    assert is_retired(restarting(*lost, f=f, version=version, **peers)) is can_continue
+    assert is_retired(restarting(*lost, f=f, **peers)) is can_continue
 
 
 @pytest.mark.parametrize("is_fenced", [True, False])
@@ -100,29 +98,6 @@ def test_the_report_of_a_peer_expires_when_it_disconnects_or_restarts_again() ->
     restarted.restart.note_peer(1, MemberState.RETURNING)
     assert not is_retired(disconnected)
     assert not is_retired(restarted)
-
-
-@pytest.mark.parametrize(
-    ("lost", "back", "can_continue"),
-    [
-        ([A0], None, False),
-        ([A0], [P0, A1], False),
-        ([A0], [A0, P0, A1], False),
-        ([A0], [P0, A1, P1], True),
-        ([A0, P0], [A1], False),
-        ([A0, P0], [A1, P1], True),
-    ],
-)
-def test_in_version_1_the_agreed_log_shows_which_domains_are_back(
-    lost: list[DomainId], back: list[DomainId] | None, can_continue: bool
-) -> None:
-    """A server that has lost all its domains assumes the lowest threshold, because others may leave too."""
-    bench = restarting(*lost, f=2, version=1, s1=Returned(2, 0), s2=Returned(2, 0))
-    if back is not None:
-        bench.cell.restarting = Restarting(TOKEN, [])
-        for domain in back:
-            bench.cell.restarting.note_back(domain, 1, RUN_ID)
-    assert is_retired(bench) is can_continue
 
 
 def test_a_domain_that_the_cell_needs_is_booted_again_with_a_backoff_that_doubles_up_to_a_limit() -> None:

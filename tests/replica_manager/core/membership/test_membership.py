@@ -80,13 +80,13 @@ def test_what_a_server_knows_when_it_starts(member_state: MemberState) -> None:
 
 
 @pytest.mark.parametrize(
-    ("member_state", "version", "counts"),
-    [(SERVING, 3, []), (RESTARTING, 1, []), (RESTARTING, 2, [(1, Returned(0, 0))])],
+    ("member_state", "counts"),
+    [(SERVING, []), (RESTARTING, [(1, Returned(0, 0))])],
 )
-def test_a_restarting_server_adds_its_counts_of_domains_to_its_status_from_version_2(
-    member_state: MemberState, version: int, counts: list[tuple[int, Returned]]
+def test_a_restarting_server_adds_its_counts_of_domains_to_its_status(
+    member_state: MemberState, counts: list[tuple[int, Returned]]
 ) -> None:
-    bench = MemberBench(member_state, version=version)
+    bench = MemberBench(member_state)
     bench.cell.sequence = 9
     bench.membership.send_status(1, bench.output)
     assert bench.output.sends == [(1, StatusMessage(member_state.value, 9)), *counts]

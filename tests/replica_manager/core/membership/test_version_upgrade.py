@@ -12,7 +12,7 @@ PEER, WITNESS = MemberId.server(1), MemberId.witness(0)
 
 
 def connected(cell: CellState, server: int = 0, version: int = 3) -> VersionUpgrade:
-    upgrade = VersionUpgrade(server, 1, 3, cell)
+    upgrade = VersionUpgrade(server, 1, 3, cell, 0)
     for member in upgrade.others:
         upgrade.on_up(member, version)
     return upgrade
@@ -25,7 +25,7 @@ def proposed(upgrade: VersionUpgrade, now_ms: int) -> list[CellEntry]:
 
 
 def test_the_common_version_is_the_lowest_of_all_and_unknown_while_a_member_is_disconnected() -> None:
-    upgrade = VersionUpgrade(0, 1, 3, CellState(1, 10))
+    upgrade = VersionUpgrade(0, 1, 3, CellState(1, 10), 0)
     assert (upgrade.others, upgrade.common) == ({PEER, WITNESS}, 0)
     for member, version, common in ((PEER, 4, 0), (WITNESS, 2, 2), (WITNESS, 4, 3)):
         upgrade.on_up(member, version)
@@ -35,7 +35,7 @@ def test_the_common_version_is_the_lowest_of_all_and_unknown_while_a_member_is_d
 
 
 def test_a_server_without_other_members_supports_its_own_newest_version() -> None:
-    assert VersionUpgrade(0, 0, 3, CellState(0, 10)).common == 3
+    assert VersionUpgrade(0, 0, 3, CellState(0, 10), 0).common == 3
 
 
 def test_the_raise_is_repeated_until_it_is_delivered() -> None:

@@ -68,19 +68,6 @@ def test_not_even_an_operator_deletes_a_disk_while_the_copies_are_uncertain(why:
     assert bench.rule.objection(P0, is_forced=True) == UNKNOWN
 
 
-@pytest.mark.parametrize(
-    ("version", "stopped", "is_kept"), [(2, (A0, P0), True), (2, (P0,), False), (3, (A0, P0), False)]
-)
-def test_copies_on_servers_of_an_older_release_do_not_suffice(
-    version: int, stopped: tuple[DomainId, ...], is_kept: bool
-) -> None:
-    bench = Bench(*stopped, f=2)
-    bench.cell.version = version
-    objection = bench.rule.objection(P0)
-    assert ("older release" in objection) is is_kept
-    assert bench.rule.objection(P0, is_forced=True) == ""
-
-
 def test_the_disk_of_a_domain_that_a_restart_may_boot_is_deleted_only_by_force() -> None:
     bench = Bench(P0)
     bench.cell.revival.ended[P0] = End(1)

@@ -10,7 +10,6 @@ import pytest
 from exec_wrapper.protocol.wire import Pong, SetPart
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.version import LOCAL_SOURCES_SINCE
 from tests.replica_manager.core.recovery.repair_bench import A0, A1, P1, Bench, fill_one, joining
 
 PARTS = [b"part %d" % index for index in range(20)]
@@ -34,10 +33,9 @@ def fetched(bench: Bench, damaged: Collection[int] = ()) -> list[int]:
     return sorted(remote)
 
 
-def second_domain(version: int = LOCAL_SOURCES_SINCE) -> tuple[Bench, DomainId]:
+def second_domain() -> tuple[Bench, DomainId]:
     """A joining server has loaded one domain, and the snapshot for the next is ordered. Also return the first."""
     bench = joining()
-    bench.cell.version = version
     first = fill_one(bench, A1, P1)
     bench.tick()
     bench.order(*bench.link(*bench.booted()))
@@ -63,11 +61,6 @@ def test_a_joining_server_fetches_only_what_its_first_domain_lacks_or_has_wrong(
     assert bench.asked() == [], "it has no vote"
     assert [bench.give(donor, PARTS) for donor in (A1, P1)] == [[], []]
     assert fetched(bench) == expected
-
-
-def test_a_cell_of_an_earlier_version_asks_only_its_donors() -> None:
-    bench, first = second_domain(LOCAL_SOURCES_SINCE - 1)
-    assert not bench.feeds[first].owes_state(bench.cell.open_point)
 
 
 def test_a_local_copy_that_is_reported_late_is_tried_before_the_next_peer() -> None:

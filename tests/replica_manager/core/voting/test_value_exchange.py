@@ -3,7 +3,6 @@
 Source: docs/internals/rules.md, M10.
 """
 
-import msgspec
 import pytest
 
 from agreement.paxos.messages import ServerLeft
@@ -14,14 +13,13 @@ from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting import value_exchange
-from replica_manager.core.voting.value_exchange import VALUE_BYTES_MAX, ValueExchange
+from replica_manager.core.voting.value_exchange import ValueExchange
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result
 from replica_manager.protocol.roles import Role
-from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 A0, A1, A2, P0 = (DomainId(name) for name in ("s0.g1", "s1.g1", "s2.g1", "s0.g2"))
 REPLY, UPDATE = b"reply", b"update"
@@ -305,28 +303,6 @@ def test_nothing_is_pushed_if_every_server_has_a_domain_or_none_has_voted() -> N
     record.votes[A0], record.stable_digest = RIGHT, None
     bench.values.push(record, bench.output)
     assert bench.sent() == []
-
-
-@pytest.mark.parametrize(("excess", "is_sent"), [(0, True), (1, False)])
-def test_a_value_that_fits_no_frame_is_a_named_limit(excess: int, is_sent: bool) -> None:
-    bench = Bench()
-    record = bench.deliver()
-    record.values = {RIGHT: (bytes(VALUE_BYTES_MAX - 10 + excess), bytes(10))}
-    bench.values.answer(1, FetchResult(1, RIGHT), bench.output)
-    sent = [message for _, message in bench.sent()]
-    assert bool(sent) is is_sent
-    assert len(msgspec.msgpack.encode(sent)) <= FRAME_BYTES_MAX
-    limits = [event.data["limit"] for event in bench.output.events if event.kind == "limit_reached"]
-    assert limits == ([] if is_sent else ["value_bytes"])
-
-
-def test_from_version_3_a_value_is_sent_even_if_it_fits_no_frame(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(value_exchange, "VALUE_BYTES_MAX", 1)
-    bench = Bench()
-    bench.cell.version = 3
-    bench.stable().values[RIGHT] = (REPLY, UPDATE)
-    bench.values.answer(1, FetchResult(1, RIGHT), bench.output)
-    assert bench.output == CoreOutput(sends=[(1, Result(1, REPLY, UPDATE))])
 
 
 def test_nothing_is_pushed_in_a_mode_without_voting() -> None:

@@ -11,7 +11,7 @@ from replica_manager.admin.pki import keys
 from replica_manager.config.key_files import identity_uri, member_files
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.server.peers.address_lookup import AddressLookup
-from replica_manager.server.peers.hello import DEFAULT_HELLO, HELLO_SINCE, Hello
+from replica_manager.server.peers.hello import DEFAULT_HELLO, Hello
 from replica_manager.server.peers.interface import PeerEvent, PeerHandler
 from replica_manager.server.peers.tls import PeerCredentials, PeerTls
 from replica_manager.server.peers.transport import TlsPeerTransport
@@ -81,7 +81,7 @@ def make_transport(
     return TlsPeerTransport(
         members,
         own,
-        tls_of(directory, own, says_hello=hello.newest >= HELLO_SINCE),
+        tls_of(directory, own, says_hello=hello.newest > 1),
         recorder.handler(),
         generator=random.Random(own.number),
         frame_bytes_max=frame_bytes_max,

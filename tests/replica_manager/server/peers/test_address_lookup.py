@@ -166,22 +166,6 @@ def test_a_member_that_was_down_during_two_replacements_finds_both(site: Site) -
     site.run(scenario)
 
 
-@pytest.mark.parametrize("has_moved", [True, False], ids=["moved", "file changed ahead of the move"])
-def test_below_version_3_the_file_is_read_again_and_nothing_is_announced(site: Site, has_moved: bool) -> None:
-    witness, old = site.host(W0), site.host(S0)
-    new = site.host(S0, is_moved=True)
-    server = new if has_moved else old
-
-    async def scenario() -> None:
-        await witness.start()
-        witness.file.write_text(site.text)
-        await server.start(Hello(1, 2, ""))
-        await linked(witness, server)
-
-    site.run(scenario)
-    assert not (witness.directory / LEARNED_FILE).exists()
-
-
 def at(port: int) -> Announcement:
     return Announcement(Address("127.0.0.1", port), Address("127.0.0.1", port % 1000 + 1000))
 

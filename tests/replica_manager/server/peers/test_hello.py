@@ -9,7 +9,6 @@ from replica_manager.protocol.version import VersionRange
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.hello import (
     DEFAULT_HELLO,
-    FIRST_HELLO,
     GREETING_BYTES_MAX,
     Hello,
     greeting_of,
@@ -31,38 +30,32 @@ def test_both_ends_choose_the_same_version_and_both_know_it(one: VersionRange, o
 @given(own=RANGES, other=RANGES, release=st.text(max_size=100))
 def test_a_hello_arrives_within_the_limit_of_a_greeting(own: VersionRange, other: VersionRange, release: str) -> None:
     """Whatever the program calls itself."""
-    greeting = greeting_of(Hello(*other, release), is_hello_known=True)
+    greeting = greeting_of(Hello(*other, release))
     assert len(greeting) <= GREETING_BYTES_MAX
     version = own.common_with(other)
     if version is None:
         with pytest.raises(LinkRefused, match="version"):
-            read_greeting(greeting, Hello(*own, ""), is_hello_known=True)
+            read_greeting(greeting, Hello(*own, ""))
     else:
-        hello, spoken = read_greeting(greeting, Hello(*own, ""), is_hello_known=True)
+        hello, spoken = read_greeting(greeting, Hello(*own, ""))
         assert (hello.range, spoken) == (other, version)
         assert hello.release == release.encode("ascii", "replace")[:24].decode()
 
 
-def test_the_greeting_of_version_1_is_unchanged() -> None:
-    """Recorded: programs of version 1 refuse every other first frame."""
-    assert greeting_of(DEFAULT_HELLO, is_hello_known=False) == b"spare-peer 1"
-    assert read_greeting(b"spare-peer 1", DEFAULT_HELLO, is_hello_known=False) == (FIRST_HELLO, 1)
-
-
-def test_a_member_beyond_version_1_sends_nothing_to_a_peer_that_knows_only_version_1() -> None:
-    """It would be believed."""
+def test_a_member_below_the_floor_is_refused_with_the_missing_step() -> None:
     with pytest.raises(LinkRefused) as refusal:
-        greeting_of(Hello(2, 2, ""), is_hello_known=False)
+        read_greeting(greeting_of(Hello(1, 5, "0.4.0")), DEFAULT_HELLO)
     assert refusal.value.reason is RefusalReason.VERSION
-    with pytest.raises(LinkRefused) as refusal:
-        read_greeting(b"spare-peer 1", Hello(2, 2, ""), is_hello_known=False)
-    assert refusal.value.detail == "the peer supports version 1, this member supports version 2"
+    assert refusal.value.detail == (
+        "the peer supports versions 1 to 5, this member supports versions 6 to 7; "
+        "upgrade the cell to release 0.5.0 and protocol version 6 first"
+    )
 
 
 def test_fields_that_a_later_version_appends_are_ignored() -> None:
     """So that `Hello` is the one message that never needs a version."""
     later = b"spare-peer " + msgspec.msgpack.encode([1, 7, "1.0", False, {"anything": [1]}])
-    assert read_greeting(later, DEFAULT_HELLO, is_hello_known=True) == (Hello(1, 7, "1.0"), DEFAULT_HELLO.newest)
+    assert read_greeting(later, DEFAULT_HELLO) == (Hello(1, 7, "1.0"), DEFAULT_HELLO.newest)
 
 
 @pytest.mark.parametrize(
@@ -71,5 +64,5 @@ def test_fields_that_a_later_version_appends_are_ignored() -> None:
 def test_an_invalid_hello_is_refused(greeting: bytes) -> None:
     """By reason, with the bytes."""
     with pytest.raises(LinkRefused) as refusal:
-        read_greeting(greeting, DEFAULT_HELLO, is_hello_known=True)
+        read_greeting(greeting, DEFAULT_HELLO)
     assert refusal.value.reason is RefusalReason.PROTOCOL

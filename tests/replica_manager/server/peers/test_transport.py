@@ -34,7 +34,7 @@ from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clock_without_pauses")]
 
-HELLO = greeting_of(DEFAULT_HELLO, is_hello_known=True)
+HELLO = greeting_of(DEFAULT_HELLO)
 
 
 def refusals(recorder: Recorder) -> list[tuple[MemberId | None, RefusalReason]]:
@@ -231,9 +231,8 @@ def run_pair(tmp_path: Path, dialer: Hello, acceptor: Hello, goal: Callable[[lis
         await eventually(lambda: goal(recorders))
         if zero.is_up(S1):
             version = min(dialer.newest, acceptor.newest)
-            told = (dialer.release, acceptor.release) if version > 1 else ("", "")
-            assert zero.version_with(S1) == PeerVersion(version, told[0])
-            assert one.version_with(S0) == PeerVersion(version, told[1])
+            assert zero.version_with(S1) == PeerVersion(version, dialer.release)
+            assert one.version_with(S0) == PeerVersion(version, acceptor.release)
         else:
             assert zero.version_with(S1) is None
         for transport in (zero, one):
@@ -243,31 +242,29 @@ def run_pair(tmp_path: Path, dialer: Hello, acceptor: Hello, goal: Callable[[lis
     return recorders
 
 
-@pytest.mark.parametrize("dialer", [Hello(1, 1, ""), Hello(1, 2, "0.2"), Hello(2, 2, "0.2.1"), Hello(1, 3, "0.3")])
-@pytest.mark.parametrize("acceptor", [Hello(1, 2, "0.2"), Hello(1, 4, "0.4")])
+@pytest.mark.parametrize("dialer", [Hello(1, 6, "0.5.0"), Hello(6, 6, "0.5.0"), Hello(6, 7, "0.6.0")])
+@pytest.mark.parametrize("acceptor", [Hello(1, 6, "0.5.0"), Hello(6, 8, "0.7.0")])
 def test_members_of_different_versions_speak_the_newest_that_both_know(
     tmp_path: Path, dialer: Hello, acceptor: Hello
 ) -> None:
-    """Both ends know which it is, and what the other one's program is if that can say it."""
+    """Both ends know which it is, and what the other one's program is."""
     recorders = run_pair(tmp_path, dialer, acceptor, lambda pair: all(recorder.log for recorder in pair))
     assert [recorder.log for recorder in recorders] == [[("up", S1)], [("up", S0)]]
 
 
-def test_an_old_member_and_a_new_one_find_version_1_whoever_dials(tmp_path: Path) -> None:
-    """An end of version 1 offers and selects nothing in the handshake, and says what it has always said."""
-    old, new = Hello(1, 1, ""), Hello(1, 2, "")
-    for number, (dialer, acceptor) in enumerate([(old, new), (new, old), (old, old)]):
-        recorders = run_pair(
-            tmp_path / str(number), dialer, acceptor, lambda pair: all(recorder.log for recorder in pair)
-        )
-        assert not any(recorder.events for recorder in recorders)
+@pytest.mark.parametrize("is_dialer_old", [True, False])
+def test_a_member_that_offers_no_hello_is_refused_with_the_missing_step(tmp_path: Path, is_dialer_old: bool) -> None:
+    old = Hello(1, 1, "")
+    dialer, acceptor = (old, DEFAULT_HELLO) if is_dialer_old else (DEFAULT_HELLO, old)
+    recorders = run_pair(tmp_path, dialer, acceptor, lambda pair: "to 0.5.0 first" in str([one.events for one in pair]))
+    assert not any(recorder.log for recorder in recorders)
 
 
-@pytest.mark.parametrize(("dialer", "acceptor"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize(("dialer", "acceptor"), [(6, 7), (7, 6)])
 def test_a_member_that_is_too_old_for_its_cell_is_refused_with_both_versions(
     tmp_path: Path, dialer: int, acceptor: int
 ) -> None:
-    """A cell that speaks version 2 never goes back."""
+    """A cell that speaks version 7 never goes back."""
     recorders = run_pair(
         tmp_path,
         Hello(dialer, dialer, ""),
@@ -275,7 +272,7 @@ def test_a_member_that_is_too_old_for_its_cell_is_refused_with_both_versions(
         lambda pair: any(reason is RefusalReason.VERSION for recorder in pair for _, reason in refusals(recorder)),
     )
     assert not any(recorder.log for recorder in recorders)
-    assert "the peer supports version 1, this member supports version 2" in str(
+    assert "the peer supports version 6, this member supports version 7" in str(
         [recorder.events for recorder in recorders]
     )
 
