@@ -11,7 +11,6 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 LINKS = (
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_mounts.py",
-    "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_older_status.py",
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_tpm.py",
 )
 

@@ -65,7 +65,6 @@ def test_the_wheel_has_every_file_of_its_packages(installed: Path) -> None:
 def test_a_wheel_from_a_zip_archive_has_the_module_behind_the_symbolic_link(tmp_path: Path) -> None:
     links = (
         "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_mounts.py",
-        "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_older_status.py",
         "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_tpm.py",
     )
     targets = [(ROOT / link).resolve().relative_to(ROOT.resolve()) for link in links]

@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from replica_manager.protocol.older_status import takes_commands as takes_commands
-
 SERVES = ("serving", "degraded")
 """The states in which the server answers clients."""
 WINDOW_OVERDUE_FACTOR = 2

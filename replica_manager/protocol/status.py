@@ -1,6 +1,6 @@
-"""The answer to `status`, of every kind of member and of every release.
+"""The answer to `status`, of every kind of member.
 
-A member sends only the keys that apply to it, and an older release lacks some. A field without a key has its default.
+A member sends only the keys that apply to it. A field without a key has its default.
 That is None wherever a zero or an empty list would say something else.
 
 No value has a bound here. Of a server that may lie, only what passes `byzantine.reports.Report` is believed.
@@ -14,7 +14,6 @@ import msgspec
 from msgspec import Struct, field
 
 from agreement.identifiers import MemberId
-from replica_manager.protocol import older_status
 from replica_manager.protocol.applying import Progress
 from replica_manager.protocol.drills import DrillState
 from replica_manager.protocol.following import StandbyStatus
@@ -148,7 +147,7 @@ class LinkVersion(Struct, frozen=True):
 
 
 class Versions(Struct, frozen=True):
-    """Protocol versions. A server that reports none has version 1."""
+    """Protocol versions. Only servers of the modes with a cell state report them."""
 
     cell: int = 1
     newest: int = 1
@@ -362,7 +361,6 @@ class Drills(Struct, frozen=True):
     latest: DrillState | None
     domains: Sequence[str]
     is_running: bool | None = None
-    """Release 0.2.0 does not say."""
 
 
 # -- the status ------------------------------------------------------------------------------------------------
@@ -379,7 +377,7 @@ class Status(Record, frozen=True, kw_only=True):
     state: str = ""
     """See `Health.state`. An applier has the state `standby`."""
     maintenance: Sequence[str] | None = None
-    """The members that are away for planned work. Appliers, and releases before 0.3.0, do not say."""
+    """The members that are away for planned work. Appliers do not say."""
     is_planned_start: bool = False
     links: Sequence[Link] = ()
     disks: Sequence[Disk] = ()
@@ -437,7 +435,7 @@ class Status(Record, frozen=True, kw_only=True):
     last_scrub_s: float | None = None
     last_recovery_s: float | None = None
     scheduled_since_s: float | None = None
-    """When the schedule of scrubs and recoveries began. None in a release without scrubs."""
+    """When the schedule of scrubs and recoveries began."""
     scrub_interval_s: int = 0
     recovery_interval_s: int = 0
     is_scrubbing: bool = False
@@ -506,14 +504,6 @@ class Status(Record, frozen=True, kw_only=True):
     host_interval_s: int | None = None
     window_s: float | None = None
     is_window_overdue: bool = False
-
-    @classmethod
-    def parse(cls, document: object) -> Self:
-        """Like `Record.parse`. The fields that an older release lacks are derived from its other keys."""
-        sent = super().parse(document)
-        status = msgspec.structs.replace(sent, **older_status.derived_fields(sent.document))
-        status.__dict__["document"] = sent.document
-        return status
 
     @property
     def counts(self) -> dict[str, float]:

@@ -157,14 +157,11 @@ def test_a_drill_falsifies_the_reply_to_a_checked_request(tmp_path: Path, monkey
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("reason", ["older wrapper", "older version", "recording", "pbft"])
+@pytest.mark.parametrize("reason", ["older wrapper", "recording", "pbft"])
 def test_the_proxy_keeps_signing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     if reason == "older wrapper":
         program, usual = unpack_program(CHECKED_REQUESTS_SINCE - 1, tmp_path / "release"), servers.python_command
         monkeypatch.setattr(servers, "python_command", lambda *words: ["env", f"PYTHONPATH={program}", *usual(*words)])
-    elif reason == "older version":
-        limit = f"[cell]\nmax_protocol_version = {CHECKED_REQUESTS_SINCE - 1}\n"
-        with_cell_file(monkeypatch, lambda text: text.replace("[cell]\n", limit))
     elif reason == "recording":
         with_cell_file(monkeypatch, lambda text: text.replace("[service]\n", '[service]\nrecord = "recording"\n'))
     with replicated(tmp_path / "cell", "pbft" if reason == "pbft" else "spare", **PATIENT) as server:

@@ -99,6 +99,8 @@ class LiveCell(LocalCell):
         """The image that it ran at first, if a test has put one there."""
         self.program = REPOSITORY
         """Where the program is that `spare` runs, and with it the members that it starts."""
+        self.python = sys.executable
+        """The interpreter that runs that program."""
         self.launcher: tuple[str, ...] = ()
         """The command that starts `spare`, for example as another user."""
         if mode in BYZANTINE_MODES:
@@ -131,7 +133,7 @@ class LiveCell(LocalCell):
         if self.program == REPOSITORY and not self.launcher and not is_member:
             return run_forked(words, environment, COMMAND_S)
         done = subprocess.run(
-            [*self.launcher, sys.executable, "-m", "replica_manager", *words],
+            [*self.launcher, self.python, "-m", "replica_manager", *words],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

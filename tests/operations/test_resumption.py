@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
+from replica_manager.protocol.version import NEWEST_VERSION
 from tests.operations.live_cell import LiveCell
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -13,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 def started(make_cell: Callable[..., LiveCell], **options: str) -> LiveCell:
     cell = make_cell(cell='restart = "never"', **options)
     cell.ok("cell", "up")
-    cell.wait("the newest version", lambda: {one["server"] for one in cell.events("version_raised")} == {0, 1})
+    cell.wait("the newest version", lambda: all(cell.ask(one)["version"]["cell"] == NEWEST_VERSION for one in (0, 1)))
     cell.put_and_get(b"before")
     return cell
 

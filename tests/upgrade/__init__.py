@@ -10,7 +10,7 @@ Source: docs/internals/decisions.md, 0026.
 Versions 2 to 6 are the releases 0.1.0 to 0.5.0. Version 1 has only the first two kinds of file, version 2 the first
 four, version 3 the first six, version 4 the first seven, and version 5 the first ten:
 
-- `program.tar.xz`: a mixed cell serves during a rolling upgrade;
+- `program.tar.xz`: a cell of the previous release is upgraded while it serves, and older ones are refused;
 - `messages.xz`, `orders.xz`: encodings and state digests are unchanged;
 - `stored.tar.xz`: a stopped cell, state file, recording and approval still open;
 - `interface.xz`: no key of the JSON output is gone;
@@ -23,6 +23,8 @@ four, version 3 the first six, version 4 the first seven, and version 5 the firs
 - `daemon.tar.xz`, `tpm-MODE.tar.xz`, `fabric.tar.xz`: a daemon, a cell with TPMs and a chain of blocks continue;
 - `redo.tar.xz`: a record store that was killed has the rows of its redo file;
 - `shown.xz`: what the manual of the previous release shows still exists, or has an upgrade step.
+
+The previous release also has `locks.txt.xz`, the libraries with which its program runs.
 
 The fixtures do not cover the meaning of values, attributes set only in `__init__`, JSON keys that appear only during
 faults or operations, disks of virtual machines, or `pbft` and `rebft` with best-effort determinism.

@@ -25,16 +25,20 @@ from tests.simulation.cell.variants import FragmentingOptions
 from tests.upgrade.recordings import archive_of, packed
 
 PACKAGES = ("agreement", "exec_wrapper", "images", "replica_manager")
+LOCKS = "packaging/locks/run.txt"
 DIGEST_EVERY = 8
 SEEDS_MAX = 400
-NOT_SIMULATED = {"Consent", "Retire"}
-"""The orders of version 1 have `Consent`. Only an operator orders `Retire`; the stored cell has one."""
+NOT_SIMULATED = {"Consent", "Retire", "VersionForced"}
+"""The orders of version 1 have `Consent`. Only an operator orders `Retire`; the stored cell has one. `VersionForced`
+needs a server that is out from the start.
+"""
 
 
 def record(directory: Path) -> None:
     """Write all files of a version."""
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "program.tar.xz").write_bytes(packed(program()))
+    (directory / "locks.txt.xz").write_bytes(packed((Path(__file__).parents[2] / LOCKS).read_bytes()))
     (directory / "messages.xz").write_bytes(packed(msgspec.msgpack.encode(messages())))
     (directory / "orders.xz").write_bytes(packed(msgspec.msgpack.encode(orders())))
 

@@ -98,8 +98,8 @@ def checked[AnswerT](answer: object, kind: type[AnswerT], server: int) -> Answer
 
 def checked_report(answer: object, server: int) -> Report:
     """Like `checked`, for `status`. A server may describe only itself and its own domains."""
-    if isinstance(answer, Status):  # An older release's obstacles are derived, and not in its document.
-        answer = answer.document | {"stop_obstacles": answer.stop_obstacles}
+    if isinstance(answer, Status):
+        answer = answer.document
     report = checked(answer, Report, server)
     names = [domain.domain for domain in report.domains] + ([report.repair.domain] if report.repair else [])
     owners = {report.server, *(domain.server for domain in report.domains)}
@@ -114,7 +114,8 @@ def believed_status(answer: object, report: Report, verdict: Verdict) -> Status:
     unknown = (item for item in sent.items() if item[0] not in Status.__struct_encode_fields__)
     newer = dict(item for item in islice(unknown, NEWER_KEYS_MAX) if _is_short(item))
     is_leader = verdict.facts is not None and verdict.facts.leader == f"s{report.server}"
-    return Status.parse(msgspec.to_builtins(report) | newer | {"is_leader": is_leader})
+    derived = {"is_leader": is_leader, "takes_commands": report.state in SERVES, "absent": report.maintenance}
+    return Status.parse(msgspec.to_builtins(report) | newer | derived)
 
 
 def _is_short(value: object) -> bool:

@@ -10,7 +10,9 @@ import msgspec
 
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.loader import load, read_text
+from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import has_unsigned_keys
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts import workstation
 from replica_manager.deploy.hosts.cell_file import sections
@@ -26,6 +28,7 @@ from replica_manager.deploy.hosts.safety import (
     unreachable_error,
     without_faulty_hosts,
 )
+from replica_manager.deploy.too_old import require_recent_package, require_upgradable
 from replica_manager.records.standby_pair import as_standby
 from replica_manager.state.presence import checked_start, forget_promotion, record_presence, recorded_presence
 from replica_manager.state.standby.roles import require_durable_pair, require_may_start
@@ -119,11 +122,14 @@ def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Sur
 def _first_plan(survey: Survey, local: Config, catalog: Path) -> tuple[HostKeys, Supplies, Plan]:
     """Plan without changing anything."""
     check(survey)
+    _check_releases(survey, local)
     _check_role(survey, local)
     keys = HostKeys(survey, local)
     keys.require_same_authority()
     keys.require_no_former_host()
     supplies = _supplies(survey, keys, catalog) if survey.request.action in _INSTALLING else Supplies()
+    if supplies.package:
+        require_recent_package(supplies.package.path, supplies.package.version)
     return keys, supplies, make_plan(survey, supplies)
 
 
@@ -139,6 +145,18 @@ def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
         plan = _prepare_workstation(survey, keys, catalog, plan)
     retired_key = keys.key_to_retire() if survey.request.action == "retire" else ""
     return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package, "retired_key": retired_key}
+
+
+def _check_releases(survey: Survey, local: Config) -> None:
+    """Refuse to install this release beside members that are too old for it."""
+    request = survey.request
+    if request.action not in _INSTALLING or request.discard_state:
+        return
+    # A host that lies about its release must not be able to prevent a renewal or its own replacement.
+    if survey.model.liars_max and request.action != "deploy":
+        return
+    statuses = {member: status for member in survey.members if (status := survey.status_of(member)).document}
+    require_upgradable(statuses, lambda: local.cell.is_byzantine and has_unsigned_keys(key_directory(local)))
 
 
 def _check_role(survey: Survey, local: Config) -> None:

@@ -10,7 +10,6 @@ cell file only then. If one turn fails, the later hosts are therefore still able
 All hosts get their supplies before any member stops, so a slow copy adds no downtime, and a failed one causes none.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 
@@ -19,7 +18,7 @@ import msgspec
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.verdict import ERROR_LENGTH_MAX
 from replica_manager.admin.checks.machine import COST_WITHOUT_SWAP, SWAP_SETTING
-from replica_manager.config.changes import RELOADED, changed_keys, restart_keys
+from replica_manager.config.changes import changed_keys, restart_keys
 from replica_manager.config.key_files import member_name
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import title
@@ -33,6 +32,7 @@ from replica_manager.deploy.hosts.safety import (
     unreachable_error,
 )
 from replica_manager.deploy.hosts.settings import is_fencing
+from replica_manager.deploy.too_old import release_numbers
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.image_sets import images_in
 
@@ -262,17 +262,11 @@ def _needs_package(survey: Survey, supplies: Supplies, name: str) -> bool:
         message = f"release {package.version} in {package.path} cannot share {name} with other cells"
         raise DeployError(message, "pass a newer package with --package")
     # `build` begins with the release of this cell; `version` is the newest one of all cells on the host.
-    is_newer = (_release(facts.build) > _release(package.version) for facts in survey.reachable.values())
+    is_newer = (release_numbers(facts.build) > release_numbers(package.version) for facts in survey.reachable.values())
     if not survey.request.package and survey.is_confirmed(is_newer):
         message = f"{package.path} has release {package.version}, but the cell has a newer one"
         raise DeployError(message, "replace that file with the cell's present package; a downgrade needs --package")
     return True
-
-
-def _release(version: str) -> list[int]:
-    """Return the leading numbers of a version. Pre-releases are left to dpkg, which compares them on the host."""
-    found = re.match(r"[0-9]{1,9}(\.[0-9]{1,9})+", version)
-    return [int(part) for part in found[0].split(".")] if found else []
 
 
 def _plan_server_files(survey: Survey, supplies: Supplies, plan: Plan, server: MemberId) -> None:
@@ -336,7 +330,7 @@ def _plan_member(survey: Survey, plan: Plan, member: MemberId) -> bool:
             plan.notes.append(f"{note} its IPv4 addresses; to use only one, write that one in the cell file")
         return False
     work.enable += [] if found.is_enabled else [name]
-    work.reload += [name] if not is_stale and _reloaded_keys(survey, member) else []
+    work.reload += [name] if not is_stale and _changed_keys(survey, member) else []
     return is_stale
 
 
@@ -348,22 +342,11 @@ def _stale_reason(survey: Survey, work: Work, member: MemberId) -> str:
     if found.cell_text not in survey.configs:
         return "unknown configuration"
     keys = restart_keys(survey.configs[found.cell_text], survey.config, member)
-    if not _can_reload(survey, member):
-        keys += [key for key in _changed_keys(survey, member) if key in RELOADED and not key.startswith("backup.")]
     return ", ".join(sorted(keys))
-
-
-def _can_reload(survey: Survey, member: MemberId) -> bool:
-    """Release 0.2.0 cannot reload, and reports no maintenance."""
-    return survey.status_of(member).maintenance is not None
 
 
 def _changed_keys(survey: Survey, member: MemberId) -> list[str]:
     return changed_keys(survey.configs[survey.of(member).cell_text], survey.config, member)
-
-
-def _reloaded_keys(survey: Survey, member: MemberId) -> list[str]:
-    return _changed_keys(survey, member) if _can_reload(survey, member) else []
 
 
 def _plan_turns(survey: Survey, plan: Plan, waiting: Sequence[MemberId]) -> None:
@@ -403,7 +386,7 @@ def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
         yield f"{turn.host}, once redundancy is whole: {', '.join(parts)}"
     for member in survey.members:
         if member_name(member) in plan.hosts[name := survey.host_of(member)].reload:
-            yield f"{name}: reload {title(member)} ({', '.join(_reloaded_keys(survey, member))})"
+            yield f"{name}: reload {title(member)} ({', '.join(_changed_keys(survey, member))})"
 
 
 def _describe_work(survey: Survey, plan: Plan, work: Work, release: str) -> Iterator[str]:

@@ -9,15 +9,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.cell_view import ask_status, look
+from replica_manager.admin.cell_view import ASK_TIMEOUT_S, ask_status, look
 from replica_manager.admin.commands import TIMEOUT_S, send_command
 from replica_manager.admin.connections import connect, members_of
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.members import in_parallel
 from replica_manager.admin.operations import prepare_stop
 from replica_manager.config.applied import store_applied_by
 from replica_manager.config.changes import WHOLE_CELL
-from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.paths import CellPaths, MemberKind, key_directory
 from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import has_unsigned_keys
 from replica_manager.deploy.errors import STILL_PAUSED
 from replica_manager.deploy.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
 from replica_manager.deploy.interface import Operator
@@ -29,11 +31,13 @@ from replica_manager.deploy.machine.readiness import require_alive
 from replica_manager.deploy.machine.restart_plan import kept_pauses
 from replica_manager.deploy.machine.supervisor.process import ensure_supervisor, stop_supervisor
 from replica_manager.deploy.machine.up import has_running_member, stored_config
+from replica_manager.deploy.too_old import require_upgradable
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.control_results import Reloaded
 from replica_manager.protocol.identifiers import member_name
+from replica_manager.protocol.status import Status
 from replica_manager.records.home import require_present
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
 from replica_manager.state.presence import record_presence
@@ -107,6 +111,15 @@ def require_applicable(config: Config) -> None:
             raise RequestRefused("refused", f"{key} cannot change while the cell runs", hint)
 
 
+def require_joinable(config: Config) -> None:
+    """Refuse a running cell that members of this release cannot join. Raises `ControlError`."""
+    if not has_running_member(config):
+        return
+    answers = in_parallel(members_of(config), lambda member: ask_status(config, member), 2 * ASK_TIMEOUT_S)
+    statuses = {member: answer for member, answer in answers.items() if isinstance(answer, Status)}
+    require_upgradable(statuses, lambda: config.cell.is_byzantine and has_unsigned_keys(key_directory(config)))
+
+
 def plan_members(config: Config, *, restarts_all: bool) -> list[Step]:
     """Return the steps in their order: witnesses first, and the leader last, so that leadership changes only once.
 
@@ -119,7 +132,7 @@ def plan_members(config: Config, *, restarts_all: bool) -> list[Step]:
         if isinstance(status, ControlError):
             hint = "wait until `spare status` shows `serving`; `spare server join` brings back a server that has left"
             raise ControlUnavailable(f"{member_name(member)} does not answer: {status}", hint)
-        if restarts_all or status.release != release() or (status.maintenance is None and not status.applier):
+        if restarts_all or status.release != release():
             step = Step(member, True, REQUESTED if restarts_all else NEW_RELEASE)
         else:
             found = _reload(config, member, dry_run=True)

@@ -16,7 +16,7 @@ from replica_manager.deploy.errors import no_longer_paused
 from replica_manager.deploy.interface import Operator, Options, PrepareStop
 from replica_manager.deploy.last_writes import archived
 from replica_manager.deploy.machine import membership
-from replica_manager.deploy.machine.apply import apply_file
+from replica_manager.deploy.machine.apply import apply_file, require_joinable
 from replica_manager.deploy.machine.directories import require_own, require_unmoved
 from replica_manager.deploy.machine.down import plan_fresh
 from replica_manager.deploy.machine.former_state import (
@@ -70,7 +70,9 @@ class OneMachine:
         config, operator = self.prepared_config(), self.operator
         require_own(config)  # before locking, as in `start_cell`
         with cell_lock(config, operator):
-            if fresh and has_running_member(config):
+            if not fresh:
+                require_joinable(config)
+            elif has_running_member(config):
                 require_may_start(config, fresh=True)
                 check_start(config, fresh=True, imports=False)
                 if not operator.confirm([*self._replacement_steps(), "start it empty"]):
@@ -113,6 +115,7 @@ class OneMachine:
     def apply(self, *, restarts_all: bool, limit_s: float | None) -> None:
         """Apply the cell file to the running members. Unlike `deploy`, this starts none that has stopped."""
         with cell_lock(self.config, self.operator):
+            require_joinable(self.config)
             apply_file(self.config, self.operator, restarts_all=restarts_all, limit_s=limit_s)
 
     def start_from_file(self, file: Path, digest: str, *, fresh: bool) -> bool:

@@ -29,16 +29,11 @@ def test_the_keys_of_a_newer_release_are_passed_on() -> None:
     assert (parsed.document, parsed.domains[0].document, parsed.conditions[0].document["since_s"]) == (sent, row, 5)
 
 
-def test_what_an_older_release_does_not_say_is_unknown_or_derived() -> None:
-    old = status(state="serving", leader="s0", f=1)
-    assert (old.faults_tolerated_now, old.maintenance, old.scheduled_since_s, old.is_member) == (None,) * 4
-    assert (old.takes_commands, old.is_leader, old.version.cell, old.stop_obstacles) == (True, True, 1, [])
-    assert old.document.keys() == {"server", "state", "leader", "f"}
-
-
-def test_the_drills_of_release_0_2_0_are_read() -> None:
-    old = status(state="serving", drills={"latest": drills("")["latest"], "domains": []})
-    assert old.stop_obstacles == ["a drill is in progress"]
+def test_what_a_member_does_not_say_is_unknown() -> None:
+    brief = status(state="serving", leader="s0", f=1)
+    assert (brief.faults_tolerated_now, brief.maintenance, brief.scheduled_since_s, brief.is_member) == (None,) * 4
+    assert (brief.takes_commands, brief.is_leader) == (False, False)
+    assert brief.document.keys() == {"server", "state", "leader", "f"}
 
 
 def test_a_server_that_reports_its_obstacles_is_taken_at_its_word() -> None:
@@ -74,21 +69,9 @@ def test_an_ill_typed_answer_is_refused(document: object) -> None:
         ({"suspected": [{"domain": "s1.g1", "reason": "late"}]}, ["s1.g1 is suspected"]),
     ],
 )
-def test_a_server_and_the_fallback_for_older_ones_find_the_same_obstacles(
-    keys: dict[str, Any], obstacles: list[str]
-) -> None:
-    older = status(**{"state": "serving", "f": 1, "faults_tolerated_now": 1} | keys)
-    assert stop_obstacles(older) == older.stop_obstacles == obstacles
-
-
-def test_an_older_server_names_absent_members_through_its_links() -> None:
-    """A missing link alone proves nothing: another server may hear that member."""
-    links = {"members": [{"member": "s1", "version": None}, {"member": "w0", "version": None}]}
-    assert status(version=links, conditions=[condition("link_missing")]).absent == []
-    links["members"].append({"member": "w1", "version": None})
-    silent = condition("witness_missing") | {"text": "witness 0 does not answer"}
-    assert status(version=links, conditions=[silent]).absent == ["w0"]
-    assert status(version=links, conditions=[condition("maintenance")], maintenance=["s1"]).absent == ["s1"]
+def test_a_server_finds_the_obstacles_to_a_stop(keys: dict[str, Any], obstacles: list[str]) -> None:
+    found = status(**{"state": "serving", "f": 1, "faults_tolerated_now": 1} | keys)
+    assert stop_obstacles(found) == obstacles
 
 
 def test_a_server_whose_log_is_too_slow_to_measure_still_has_a_status() -> None:

@@ -21,7 +21,7 @@ from exec_wrapper.protocol.wire import (
 )
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
-from replica_manager.protocol.health import Condition, Effect, Kind, takes_commands
+from replica_manager.protocol.health import Condition, Effect, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
@@ -182,7 +182,6 @@ def test_commands_reach_a_server_whose_clients_are_paused() -> None:
     """`spare service upgrade` exports the state during its pause."""
     assert judge(cell(is_intake_paused=True)).takes_commands
     assert not judge(cell(is_intake_paused=True, leader=None)).takes_commands
-    assert [takes_commands({"state": state}) for state in ("degraded", "not_serving")] == [True, False]
 
 
 class Judged:

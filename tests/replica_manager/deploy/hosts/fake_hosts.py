@@ -53,7 +53,6 @@ class FakeHosts:
         self.text, self.build, self.image = text, "1", IMAGE
         self.hosts = {one.host: FRESH for one in (*self.config.server, *self.config.witness)}
         self.log: list[str] = []
-        self.can_reload = True
 
     @property
     def config(self) -> Config:
@@ -75,7 +74,7 @@ class FakeHosts:
         has_quorum = 2 * len(up) > count or not self.config.witness
         return {
             "state": "serving" if len(up) == count else "degraded" if has_quorum else "returning",
-            **({"maintenance": []} if self.can_reload else {}),
+            "maintenance": [],
             "is_leader": name == "server-0",
             "images": {str(one.id): IMAGE for one in servers},
             "servers": [{"server": one.id, "live": f"server-{one.id}" in up} for one in servers],

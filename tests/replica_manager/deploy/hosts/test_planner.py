@@ -29,7 +29,7 @@ def test_an_older_package_is_planned_only_if_the_operator_names_it() -> None:
 
 
 def test_the_plan_names_a_renamed_key_as_the_manual_does() -> None:
-    cell = deployed(TEXT.replace("[cell]", "[cell]\nmax_protocol_version = 4"))
+    cell = deployed(TEXT.replace("[cell]", "[cell]\nmax_protocol_version = 6"))
     cell.text = TEXT
     assert "(cell.max_protocol_version)" in cell.plan().steps[0]
 
@@ -93,16 +93,13 @@ def test_only_the_members_that_read_a_changed_key_restart(text: str, restarts: l
 
 
 @pytest.mark.parametrize("count", range(6))
-@pytest.mark.parametrize(("can_reload", "verb"), [(True, "reload"), (False, "restart")])
-def test_a_setting_that_needs_no_restart_is_reloaded_once_if_the_release_can(
-    count: int, can_reload: bool, verb: str
-) -> None:
+def test_a_setting_that_needs_no_restart_is_reloaded_once(count: int) -> None:
     cell = deployed()
-    cell.text, cell.can_reload = TEXT + "[recovery]\ninterval_s = 60\n", can_reload
-    assert any(f"{verb} server 0 (recovery.interval_s)" in step for step in cell.plan().steps)
+    cell.text = TEXT + "[recovery]\ninterval_s = 60\n"
+    assert any("reload server 0 (recovery.interval_s)" in step for step in cell.plan().steps)
     list(itertools.islice(cell.steps(), count))
     cell.deploy()
-    assert {line for line in cell.log if not line.startswith("start")} <= {f"{verb} {one}" for one in cell.running()}
+    assert {line for line in cell.log if not line.startswith("start")} <= {f"reload {one}" for one in cell.running()}
     assert (len(cell.log), cell.plan().steps) == (3, [])
 
 

@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 from .spare_common import Failure
-from .spare_older_status import stop_obstacles
 from .spare_system import failure_of, titles, unit_state
 
 ATTEMPT_S = 5.0
@@ -109,7 +108,8 @@ def gap_of(status: Any, goal: str) -> str:
     if state == STANDBY:
         return ""
     if goal == "whole":
-        return next((f"reports that {obstacle}" for obstacle in stop_obstacles(status)), "")
+        obstacles = status.get("stop_obstacles", ["its release is too old"])
+        return f"reports that {obstacles[0]}" if obstacles else ""
     if state in (SERVES if goal == "joined" else ("serving",)):
         return ""
     problems = [one["text"] for one in status.get("conditions", ()) if one["effect"] != "warning"]

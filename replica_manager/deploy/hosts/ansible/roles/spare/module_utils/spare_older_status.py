@@ -1,1 +1,0 @@
-../../../../../../protocol/older_status.py
