@@ -107,8 +107,8 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     clock, the time is lowered. Clocks that differ by more also raise the alarm `clock_wrong`."""
     # The members of 0.5.0 store their applied settings with the other name, and read those of this release.
     max_protocol_version: ProtocolVersion = msgspec.field(default=NEWEST_VERSION, name="speak_at_most")
-    """Highest protocol version to use. The cell switches to a version once all members support it, and older releases
-    then cannot run it. To keep a downgrade possible, set the older release's version."""
+    """Highest protocol version to use; at least 6. The cell switches to a version once all members support it, and the
+    previous release then cannot run it. To keep a downgrade possible, set that release's version."""
     passive_mode: Literal["suspended", "running"] = "suspended"
     """`suspended`: passive replicas get no CPU between refreshes. `running`: they keep running, which uses CPU but
     handles faults faster."""
@@ -505,8 +505,7 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """
 
     request_bytes_max: Bytes = 1024 * 1024
-    """Largest client request, including its HTTP headers; at most 268435456. A value above 1022976 needs protocol
-    version 3 or later."""
+    """Largest client request, including its HTTP headers; at most 268435456."""
     frame_bytes_max: FrameBytes = 16 * 1024 * 1024
     """Largest message between a server and its domain. A request's reply and update must fit into one message. The
     default grows to at least twice `request_bytes_max` plus 1 MiB."""

@@ -126,7 +126,7 @@ class Components:
             settings.buffer_entries_max,
             settings.buffer_bytes_max,
         )
-        large = LargeRequests(cell, self.admission, self.fragmenter, settings.spool_bytes_max)
+        large = LargeRequests(self.admission, self.fragmenter, settings.spool_bytes_max)
         self.gate = IntakeGate(bounds, self.admission, requests, buffer, large)
 
         # Fault handling.

@@ -1,80 +1,47 @@
-"""`spare deploy` takes over the running cells of former releases."""
+"""`spare deploy` upgrades a running cell of the previous release, and refuses an older one."""
 
 from pathlib import Path
 
 import pytest
-import tomlkit
 
-from replica_manager.admin.pki.cell_keys import ensure_keys
-from replica_manager.config.loader import load
-from replica_manager.protocol.version import NEWEST_VERSION
-from tests.hosts.desk import Cell, start_desk
-from tests.hosts.layers import CURRENT, installed, package_of, precompiled, with_dependencies
-from tests.hosts.sites import SITE, STATE, UNITS, WRAPPER, token_site
-from tests.hosts.testbed import Bed, paced
-from tests.waiting import until
+from replica_manager.protocol.version import NEWEST_VERSION, PREVIOUS_RELEASE
+from tests.hosts.desk import Cell
+from tests.hosts.layers import CURRENT, installed, package_of, precompiled
+from tests.hosts.sites import SITE
+from tests.hosts.testbed import Bed
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
 
-RELEASE_0_1_0 = Path(__file__).parents[1] / "upgrade/recorded/version-2/program.tar.xz"
-FORMER_UNIT = """\
-[Service]
-Environment=PYTHONPATH=/opt/old:/opt/libraries
-EnvironmentFile=-/run/born
-ExecStart=python3 -m replica_manager {kind} run --id %i --config /etc/spare/cell.toml $BORN
-[Install]
-WantedBy=multi-user.target
-"""
 
-
-def test_a_cell_of_release_0_1_0_that_was_installed_by_hand_is_adopted(bed: Bed, tmp_path: Path) -> None:
-    bed.layers = precompiled(CURRENT) + with_dependencies()
-    site = token_site(bed, tmp_path)
-    document = tomlkit.parse(site.file.read_text())
-    wrapper = ["env", "PYTHONPATH=/mnt:/opt/libraries", *WRAPPER[2:], "{disk}"]
-    document["service"] = {"command": wrapper, "listen": "http"}
-    del document["alarm"], document["resources"], document["witness"][0]["admin_address"]
-    for server in document["server"]:
-        del server["framed_address"]
-    site.file.write_text(tomlkit.dumps(document))
-    keys = site.directory / "keys"
-    ensure_keys(load(site.file), keys)
-    program = bed.share(RELEASE_0_1_0)
+def deployed_by(bed: Bed, version: str) -> Cell:
+    """Return a cell that a workstation with this release has deployed."""
+    layers = precompiled(CURRENT) + installed(version)
+    *hosts, desk = bed.start("alpha", "beta", "gamma", "desk", layers=layers)
+    desk.make_workstation()
     bed.share(SITE)
-    for host, unit in zip(site.hosts, UNITS, strict=True):
-        kind, number = unit.removeprefix("spare-").split("@")
-        host.run("ln -s /usr/lib/spare/releases/*/lib/*/site-* /opt/libraries")
-        host.run(f"python3 -m tarfile -e {program} /opt/old; echo BORN=--born > /run/born")
-        host.write("/opt/old/spare-0.1.0.dist-info/METADATA", "Name: spare\nVersion: 0.1.0\n")
-        for name in ("authority.crt", f"{kind}-{number}.crt", f"{kind}-{number}.key"):
-            host.write(f"{STATE}/keys/{name}", (keys / name).read_text())
-        host.write("/etc/spare/cell.toml", site.file.read_text())
-        host.write(f"/etc/systemd/system/spare-{kind}@.service", FORMER_UNIT.format(kind=kind))
-    site.show("systemctl enable --now $unit; rm /run/born")
-    old = "PYTHONPATH=/opt/old:/opt/libraries python3 -m replica_manager status -c /etc/spare/cell.toml"
-    until(paced(lambda: all(host.attempt(old).returncode == 0 for host in site.hosts[:2])), "the old cell to serve")
-    site.fetch(site.hosts[0], "t1")
-
-    site.refuse("installed by hand", "deploy")
-    site.show("rm /etc/systemd/system/spare-*@.service")
-    assert "restart server 1 (new release)" in site.run("deploy")
-    assert site.fetch(site.hosts[1]) == "t1"
-    assert site.show("systemctl is-enabled $unit") == ["enabled"] * 3
-    assert "nothing to do" in site.run("deploy")
-    site.run("status", "-o", "json")
+    cell = Cell(desk, "shop", hosts)
+    cell.spare(f"deploy --package {bed.share(package_of(version))}")
+    return cell
 
 
-@pytest.mark.release
-def test_a_cell_of_release_0_2_0_is_upgraded_under_load(bed: Bed, package: Path, tmp_path: Path) -> None:
-    hosts = bed.start("alpha", "beta", "gamma", layers=precompiled(CURRENT) + installed("0.2.0"))
-    cell = Cell(start_desk(bed), "shop", hosts)
-    document = tomlkit.parse(cell.desk.run("cat shop/spare.toml"))
-    del document["resources"]  # `spare init` of that release does not write it.
-    cell.desk.write("shop/spare.toml", tomlkit.dumps(document))
-    cell.spare(f"deploy --package {bed.share(package_of('0.2.0'))}")
+def test_a_cell_of_the_previous_release_is_upgraded_under_load(bed: Bed, package: Path, tmp_path: Path) -> None:
+    cell, shared = deployed_by(bed, PREVIOUS_RELEASE), bed.share(package)
+    cell.desk.run(f"dpkg --install {shared}")
     cell.start_proxy()
     with cell.under_load(tmp_path):
-        cell.spare(f"deploy --package {bed.share(package)}")
+        cell.spare(f"deploy --package {shared}")
         assert cell.ask("status")["version"] == NEWEST_VERSION
-    for host in hosts:
+    for host in cell.hosts:
         assert "/releases/1.0-" in host.run("pgrep --list-full --full '[r]eplica_manager (server|witness) run'")
+
+
+def test_a_cell_of_an_older_release_is_refused_until_it_is_stopped(bed: Bed, package: Path) -> None:
+    cell, shared = deployed_by(bed, "0.4.0"), bed.share(package)
+    processes, digest = cell.processes(), cell.digest()
+    cell.desk.run(f"dpkg --install {shared}")
+    assert f"with release {PREVIOUS_RELEASE} first" in cell.spare(f"deploy --package {shared}", code=1)
+    assert cell.processes() == processes
+    assert {host.run("dpkg-query --show --showformat='${Version}' spare") for host in cell.hosts} == {"0.4.0"}
+    cell.spare("deploy --stop --yes")
+    cell.spare(f"deploy --package {shared}")
+    assert cell.digest() == digest

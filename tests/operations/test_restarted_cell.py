@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -15,8 +16,10 @@ from agreement.storage import DeleteRange
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
 from replica_manager.server.storage.member_log import MODE_FILE, open_log
 from tests.operations import copying_service
-from tests.operations.live_cell import LiveCell, write
+from tests.operations.live_cell import REPOSITORY, LiveCell, write
 from tests.operations.repairs import require_refusal_of_empty_disks
+from tests.upgrade.former_python import former_python
+from tests.upgrade.recordings import unpack_program
 
 pytestmark = pytest.mark.slow
 
@@ -200,25 +203,21 @@ def test_right_after_an_import_only_disks_with_that_state_are_served(make_cell: 
 @pytest.mark.long
 @pytest.mark.parametrize("is_given_up", [False, True])
 def test_empty_disks_need_consent_if_an_older_release_has_compacted_the_log(
-    make_cell: Callable[..., LiveCell], is_given_up: bool
+    make_cell: Callable[..., LiveCell], tmp_path: Path, is_given_up: bool
 ) -> None:
-    def upgrade(_disks) -> None:
-        forget_noted_changes(cell)
-        cell.file.write_text(cell.file.read_text().replace("max_protocol_version = 4", ""))
-
-    cell = make_cell(
-        cell='restart = "never"\nmax_protocol_version = 4', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000
-    )
-    cell.up()
+    cell = make_cell(cell='restart = "never"', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000)
+    cell.python, cell.program = str(former_python()), unpack_program(4, tmp_path)
+    cell.file.write_text(cell.file.read_text().replace("command = [", f'command = ["env", "PYTHONPATH={REPOSITORY}", '))
+    cell.ok("cell", "up")
+    cell.python, cell.program = sys.executable, REPOSITORY
     writers = write(cell, 150)
-    cell.wait("a compaction", lambda: write(cell, 100) and all(has_noted_change(cell, one) for one in cell.servers))
+    cell.wait("a compaction", lambda: write(cell, 100) and all(compacted_position(cell, one) for one in cell.servers))
     if not is_given_up:
-        require_refusal_of_empty_disks(cell, upgrade)
+        require_refusal_of_empty_disks(cell, lambda _disks: None)
         assert asyncio.run(writers.missing()) == []
         return
     disks = list(map(cell.disk_of, cell.rows()))
     cell.down()
-    upgrade(disks)
     for disk in disks:
         shutil.rmtree(disk)
         disk.mkdir()

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.entries import Request
-from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.fragmentation import Fragmenter, propose
@@ -38,9 +37,8 @@ class LargeRequests:
     agreement, the domains and the other servers, and lets small requests pass between them.
     """
 
-    def __init__(self, cell: CellState, admission: Admission, fragmenter: Fragmenter, bytes_max: int) -> None:
+    def __init__(self, admission: Admission, fragmenter: Fragmenter, bytes_max: int) -> None:
         """`bytes_max` limits the total size of the waiting requests."""
-        self._cell = cell
         self._admission = admission
         self._fragmenter = fragmenter
         self._bytes_max = bytes_max

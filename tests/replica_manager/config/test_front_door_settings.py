@@ -39,7 +39,6 @@ def test_limits_that_are_left_out_follow_the_largest_request(tmp_path: Path) -> 
         (f"[limits]\nrequest_bytes_max = {9 * MIB}\nframe_bytes_max = {8 * MIB}", "error", "frame_bytes_max"),
         (f"[limits]\nrequest_bytes_max = {9 * MIB}\nspool_bytes_max = {8 * MIB}", "error", "spool_bytes_max"),
         (f"[limits]\nrequest_bytes_max = {257 * MIB}", "error", "exceeds the maximum request size"),
-        (f"max_protocol_version = 2\n[limits]\nrequest_bytes_max = {9 * MIB}", "warning", "are refused"),
         ('[http]\nforwarded_headers = true\ntrusted_proxies = ["10.0.0.1/8"]', "error", "host bits"),
         ('[http]\ntrusted_proxies = ["10.0.0.1"]', "warning", "are not passed to the service"),
         ("[http]\nproxy_protocol = true", "error", "needs trusted_proxies"),

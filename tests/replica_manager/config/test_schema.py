@@ -35,8 +35,8 @@ def only_finding(path: Path) -> Finding:
 
 
 def test_the_applied_settings_have_the_key_that_release_0_5_0_reads(tmp_path: Path) -> None:
-    stored = msgspec.to_builtins(load(write(tmp_path, "max_protocol_version = 2")).cell)
-    assert stored["speak_at_most"] == 2
+    stored = msgspec.to_builtins(load(write(tmp_path, "max_protocol_version = 6")).cell)
+    assert stored["speak_at_most"] == 6
     assert "max_protocol_version" not in stored
 
 
@@ -46,16 +46,11 @@ def test_a_removed_key_gets_its_upgrade_step(tmp_path: Path) -> None:
     assert finding.suggestion == "rename it to `max_protocol_version`"
 
 
-@pytest.mark.parametrize(("value", "words"), [("99", "expected an integer"), ("1", "needs protocol version")])
+@pytest.mark.parametrize(("value", "words"), [("99", "expected an integer"), ("5", "below protocol version 6")])
 def test_an_error_has_the_key_and_its_line(value: str, words: str, tmp_path: Path) -> None:
-    finding = only_finding(write(tmp_path, f"max_protocol_version = {value}", 'determinism = "best-effort"'))
+    finding = only_finding(write(tmp_path, f"max_protocol_version = {value}"))
     assert (finding.path, finding.line) == ("cell.max_protocol_version", FIRST_LINE)
     assert words in finding.message
-
-
-def test_a_warning_about_another_key_names_the_limit(tmp_path: Path) -> None:
-    finding = only_finding(write(tmp_path, "max_protocol_version = 2", "[limits]\nrequest_bytes_max = 9000000"))
-    assert "while max_protocol_version = 2" in finding.message
 
 
 def test_hints_name_the_key(tmp_path: Path) -> None:

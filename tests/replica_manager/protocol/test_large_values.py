@@ -143,12 +143,11 @@ def test_a_snapshot_waits_for_such_a_gap_too() -> None:
     assert (waiting.take_due(cell, GAP_WAIT_MS_MAX), waiting.awaits_gap) == ([learner], False)
 
 
-def queue_of(version: int) -> tuple[LargeRequests, Admission, CoreOutput]:
+def queue_of() -> tuple[LargeRequests, Admission, CoreOutput]:
     """Submit a large request for each client, where two may wait."""
     cell, output = CellState(1, 10), CoreOutput()
-    cell.version = version
     admission = Admission(cell, 10, len(LARGE), LARGE_BYTES)
-    queue = LargeRequests(cell, admission, Fragmenter(0, 1, FragmentSettings(), cell), 2 * len(LARGE))
+    queue = LargeRequests(admission, Fragmenter(0, 1, FragmentSettings(), cell), 2 * len(LARGE))
     for client in CLIENTS:
         cell.clients.open(client, 1)
         queue.submit(RecordingSink(), Submission(client, 1, LARGE), 1, bytes(16), output)
@@ -157,19 +156,12 @@ def queue_of(version: int) -> tuple[LargeRequests, Admission, CoreOutput]:
 
 
 def test_large_requests_are_ordered_one_after_another_and_bounded() -> None:
-    queue, admission, output = queue_of(version=3)
+    queue, admission, output = queue_of()
     assert [(reply.client, reply.outcome) for reply in output.replies] == [(CLIENTS[2], Outcome.UNAVAILABLE)]
     assert (len(output.large_proposals), admission.waiting_bytes) == (1, 0)
     admission.on_decided(output, CLIENTS[0], 1, Outcome.ANSWERED)
     queue.maybe_order(output)
     assert (len(output.large_proposals), admission.large_bytes) == (2, len(LARGE))
-
-
-def test_a_cell_of_version_2_refuses_large_requests_and_says_why() -> None:
-    _, _, output = queue_of(version=2)
-    assert [reply.outcome for reply in output.replies] == [Outcome.TOO_LARGE] * 3
-    assert not output.large_proposals
-    assert "needs protocol version 3" in output.events[0].data["detail"]
 
 
 def transfers() -> tuple[ResultTransfer, ResultTransfer, RequestRecord]:
