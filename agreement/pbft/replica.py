@@ -293,7 +293,7 @@ class Replica:
         context = self.context
         has_attachments = bool(request.command and request.operations) and request.session != self._attaching_session
         if has_attachments and request.client in map(client_name_of, context.membership.weights):
-            if request.client == client_name_of(sender):  # A correct server of release 0.2.0 passes it on.
+            if request.client == client_name_of(sender):
                 context.blame(sender, "its command has attachments that no command needs")
         elif objection := self._pending.add(request):
             context.blame(sender, f"it forwarded an invalid request: {objection}")

@@ -375,7 +375,7 @@ def _witness_state(
         return "running"
     if isinstance(error, ControlTimeout) and is_local(config, witness):
         return "no answer"  # Its process may exist, but hangs.
-    # A witness of release 0.1.0 has no control socket, so its silence alone does not show that it has ended.
+    # A witness that is starting has no control socket yet, so its silence alone does not show that it has ended.
     for record in ProcessRecords(CellPaths.of(config).processes).read():
         if (record.kind, record.member) == ("witness", witness.number):
             return "running" if record.is_alive else "ended"

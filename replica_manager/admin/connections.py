@@ -257,8 +257,7 @@ def _introduce(client: ControlClient) -> ControlClient:
     """Send the note for the audit log. The response also shows that the member has accepted the connection."""
     try:
         client.call(VIA, note=_via.get())
-    except ControlError as error:
-        if not (isinstance(error, RequestRefused) and error.code == "not_found"):  # release 0.1.0 lacks the method
-            client.close()
-            raise
+    except ControlError:
+        client.close()
+        raise
     return client

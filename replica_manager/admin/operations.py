@@ -242,7 +242,7 @@ def _image_for(config: Config, server: MemberId, wanted: str) -> str:
             hint = f"`spare deploy` copies images from this machine. {error.hint}".rstrip()
             raise RequestRefused(error.code, f"server {server.number}: {error}", hint) from error
         if built := _image_here(config, server, wanted):
-            return built  # the server is down or runs release 0.1.0
+            return built  # the server is down
         raise
 
 

@@ -94,7 +94,7 @@ class DiskChecks(NamedTuple):
 
 
 def check_disks(config: Config, timeout_s: float) -> DiskChecks:
-    """Have all servers check their domains' disks at full speed, except those of an older release."""
+    """Have all servers check their domains' disks at full speed."""
     view = look(config)
     servers = [server for server, answer in view.answers.items() if answer.scheduled_since_s]
     checks, errors = ask_all(config, Control.check_disks(), servers, timeout_s=timeout_s)
@@ -139,5 +139,5 @@ def _obstacle(answers: Mapping[int, Status]) -> str:
 
 def note_checkpoint(config: Config) -> None:
     """Tell the servers that all states were equal after `check_disks`, which makes the two a scrub."""
-    # A server that is down or of an older release keeps its former age, which `spare status` then shows.
+    # A server that is down keeps its former age, which `spare status` then shows.
     ask_all(config, Control.note_checkpoint(), timeout_s=NOTE_S)

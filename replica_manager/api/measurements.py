@@ -185,7 +185,7 @@ def _cpu_seconds(member: MemberId, reading: Reading) -> dict[str, float]:
 
 
 def _latency_buckets(spans: Sequence[tuple[Reading, Reading]]) -> dict[tuple[float, float], int]:
-    """Return the number of requests by latency range. Release 0.1.0 reports none."""
+    """Return the number of requests by latency range."""
     buckets: dict[tuple[float, float], int] = {}
     for first, last in spans:
         before, now = first.status.latency, last.status.latency

@@ -177,7 +177,7 @@ class Watcher:
         self.samples = (*earlier[1 - SAMPLES_MAX :], self._meter.record(now_us, readings))
         self._observed = now_s, describe(view, now_us, self._meter.cores(), self._meter.saving(self.config.cell.f))
         counts = [answer.incidents.get("disputes", 0) for answer in view.answers.values()]
-        if any(counts) and counts != self._dispute_counts:  # release 0.1.0 has neither counts nor evidence
+        if any(counts) and counts != self._dispute_counts:
             self._disputes_until_s = now_s + DISPUTES_SETTLE_S
         self._dispute_counts = counts
         try:

@@ -36,6 +36,6 @@ class Holdings(Struct, frozen=True):
     pushed_age_s: Annotated[float, Meta(ge=0, le=1e18)] = 1e18
     """Up to where an archiver has last reported an upload, and how long ago. The age 1e18 stands for never."""
     pushed_chain: Digest = ""
-    """The digest of the chain at `pushed_through`; empty if the server or that archiver is of release 0.3.0."""
+    """The digest of the chain at `pushed_through`; empty if the archive has none."""
     run: Digest = ""
     """Differs after each start of the server, whose files may have been replaced meanwhile."""

@@ -32,7 +32,7 @@ class Rejection(TypedDict):
 
 
 class Digests(TypedDict):
-    """See `admin.commands.Checkpoint`. Release 0.1.0 names nothing as lost or missing."""
+    """See `admin.commands.Checkpoint`."""
 
     point: int
     digests: dict[str, str]

@@ -103,7 +103,7 @@ class Standing(Struct, frozen=True):
     foreign_image: Text = ""
     """One of its images that the standby has never run. The server offers no updates meanwhile."""
     waits: bool | None = None
-    """Whether its membership makes replies wait. Release 0.4.0 does not say."""
+    """Whether its membership makes replies wait."""
     complete_at: Position | None = None
     """In a standby: the lowest `Assurance.position` since this server started."""
 

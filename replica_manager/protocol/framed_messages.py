@@ -60,7 +60,7 @@ class Reply(_FramedMessage, frozen=True, tag=4):
 
 
 class ListServers(_FramedMessage, frozen=True, tag=5):
-    """Client → server: ask where the servers are. Use a connection of its own, because release 0.1.0 closes it."""
+    """Client → server: ask where the servers are. Use a connection of its own."""
 
 
 class ServerList(_FramedMessage, frozen=True, tag=6):
@@ -101,26 +101,25 @@ class Authenticated(_FramedMessage, frozen=True, tag=9):
 WANTS_SEQUENCES = Request(b"sequences", 0, b"")
 """Client → server: send `Ordered` on this connection.
 
-It has the form of an invalid request, which releases up to 0.2.0 refuse without closing the connection.
+It has the form of an invalid request.
 """
 
 IS_RUNNING = b"is running"
 """Client → server, as `Request(IS_RUNNING, 0, client id)`: is this client's request merely slow?
 
-If it is, the server sends `Reply(IS_RUNNING, 0, ANSWERED, client id)`, and otherwise nothing. Releases up to 0.3.0
-refuse the question as an invalid request, without closing the connection.
+If it is, the server sends `Reply(IS_RUNNING, 0, ANSWERED, client id)`, and otherwise nothing.
 """
 
 TAKES_GROUPS = Request(b"takes groups", 0, groups.PREFIX)
 """Proxy → server: may this connection send envelopes of grouped writes?
 
-The `Reply` has the outcome `ANSWERED` if so. Releases up to 0.3.0 refuse the question, without closing the connection.
+The `Reply` has the outcome `ANSWERED` if so.
 """
 
 OPEN_SESSION = b"open session"
 """Proxy → server, as `Request(OPEN_SESSION, 0, checked_requests.PREFIX + opening)`; see `front_sessions`.
 
-The `Reply` has the server's answer. Releases up to 0.4.0 refuse the request, without closing the connection.
+The `Reply` has the server's answer.
 """
 
 TAKES_CHECKED = Request(b"takes checked", 0, checked_requests.PREFIX)

@@ -225,8 +225,8 @@ DONOR_ACTIVATED = _reason(
 # -- translated only ---------------------------------------------------------------------------------------------
 
 # `core.faults`, `core.recovery`, `core.transfer` and `core.membership` word their own reasons. An entry carries such a
-# text to every server, so releases may differ in it. These are the texts of release 0.1.0, which older servers still
-# propose and existing cell states still contain.
+# text to every server, so releases may differ in it. These are the texts of release 0.1.0, which stored logs and
+# cell states still contain.
 _reason("request {sequence} exceeded the execution limit", "request {sequence} exceeded the execution time limit")
 _reason("it was filled, and answers nothing any more", "it stopped responding after it had received its state")
 _reason("server {server}, which was to join, has vanished", "server {server} became unreachable while it was joining")

@@ -28,8 +28,6 @@ LOOK_S = 1.0
 """The interval between two looks at the file, and between two questions while a server is missing."""
 ASK_S = 10.0
 """The interval between two questions otherwise. A replaced host may still accept connections."""
-OLD_RELEASE_PAUSE_S = 300.0
-"""A server of release 0.1.0 logs the question as an error, so it is not asked for this long, or until it restarts."""
 ASK_TIMEOUT_S = 2.0
 LIST_BYTES_MAX = 64 * 1024
 
@@ -48,7 +46,6 @@ class ServerFinder:
         """Start from `config` and from the learned addresses in the file `memory`. `tell` receives log lines."""
         self._path, self._watch, self._memory, self._tell = config.path, FileWatch(config), memory, tell
         self._configured, self._dial = _framed_addresses(config), dial
-        self._paused_until_s: dict[int, float] = {}
         self._silent: set[int] = set()
         """The servers that have not answered the last question. The connection to a lost host stays open."""
         self.useless: set[int] = set()
@@ -79,8 +76,6 @@ class ServerFinder:
             if config := await asyncio.to_thread(self._watch.read_if_changed):
                 self._take_file(_framed_addresses(config), client)
             connected = [server for index, server in enumerate(self._configured) if client.is_connected(index)]
-            for server in self._paused_until_s.keys() - connected:
-                del self._paused_until_s[server]
             self.useless = {index for index in self.useless if client.is_connected(index)}
             is_server_missing = self._silent or self.useless or len(connected) < len(self._configured)
             if is_server_missing or time.monotonic() - asked_s >= ASK_S:
@@ -89,7 +84,7 @@ class ServerFinder:
                     self._take_report(server, report := await self._ask(server), client)
                     index = list(self._configured).index(server)
                     self.useless.discard(index)
-                    if not report and time.monotonic() >= self._paused_until_s.get(server, 0):
+                    if not report:
                         self.useless.add(index)
             if self._moved != self._saved:
                 await self._save()
@@ -109,14 +104,10 @@ class ServerFinder:
         }
 
     async def _ask(self, server: int) -> dict[int, Address]:
-        if time.monotonic() < self._paused_until_s.get(server, 0):
-            return {}
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 return await list_servers(self.addresses[server], self._dial)
-        except ConnectionResetError, EOFError, ValueError:
-            self._paused_until_s[server] = time.monotonic() + OLD_RELEASE_PAUSE_S
-        except OSError:
+        except OSError, EOFError, ValueError:
             self._silent.add(server)  # not logged: the failover client reports an unreachable server
         return {}
 

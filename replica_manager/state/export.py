@@ -65,17 +65,7 @@ def fetch_state(
         OSError: the file cannot be written.
     """
     member = MemberId.server(serving_server(config) if server is None else server)
-    try:
-        return write_state(config, path, _state_items(config, member, report), report, may_overwrite=may_overwrite)
-    except RequestRefused as error:
-        if error.code != "not_found" or fault_model(config.cell).liars_max:
-            raise
-        if not is_local(config, member):
-            message = f"server {member.number} runs a release that cannot send its state"
-            raise RequestRefused(error.code, message, "run this command on its host") from error
-    done = _export_on_server(config, member.number, path, report, may_overwrite)  # release 0.1.0
-    _require_intact(path, done["digest"])
-    return done
+    return write_state(config, path, _state_items(config, member, report), report, may_overwrite=may_overwrite)
 
 
 def write_state(

@@ -114,7 +114,7 @@ def verify(config: Config, now_us: int) -> Verification:
     for member, found in files.items():
         file, host = CellPaths.of(config).audit_files(member)[0], hosts[member] if found.is_fetched else ""
         chain = (chains if member.is_server else witness_chains).get(member.number)
-        # A witness of release 0.1.0 keeps no audit log.
+        # The stored cells of release 0.1.0 have no audit log of a witness.
         is_expected = member.is_server and config.cell.kind == "one-machine" and bool(chains)
         if chain is not None:
             logs[member] = replace(_verified(member.number, file, chain, found.head), host=host)

@@ -360,7 +360,7 @@ def _share_digests(config: Config, snapshot: Snapshot) -> None:
             for peer, offer in snapshot.offers.items()
             if (offer.point, offer.state_format) == (own.point, own.state_format)
         ]
-        # The server may be faulty, or of an older release. The command reports any difference all the same.
+        # The server may be faulty. The command reports any difference all the same.
         with contextlib.suppress(ControlError):
             call_server(config, server, Control.judge_states(domain=own.domain, point=own.point, digests=digests))
 

@@ -1,7 +1,7 @@
 """Collects the evidence of disputed votes from all servers: the request, each result, and where the results differ.
 
 Every string in the results is masked and safe to display as text; see `hostile_text`. A server keeps the evidence of
-its recent disputes in memory, and release 0.1.0 keeps none.
+its recent disputes in memory.
 """
 
 import re
@@ -168,7 +168,7 @@ def assemble(ask: Callable[[int], Sequence[Any]]) -> Dispute | None:
 
 
 def _ask_servers(config: Config, timeout_s: float, call: Call[object]) -> list[Any]:
-    """Return the results of the servers that have one. A refusal means an older release, or no evidence."""
+    """Return the results of the servers that have one. A refusal means that it has no evidence."""
     results, errors = ask_all(config, call, timeout_s=timeout_s)
     if results:
         return list(results.values())

@@ -34,7 +34,6 @@ DRIVER_PACKAGES = {
     "lxc": ("libvirt-daemon-system", "libvirt-daemon-driver-lxc"),
     "subprocess": (),
 }
-TIMERS = HostNames("").timers  # those of slot 0, under the name in release 0.2.0
 DEPARTURE_MARGIN_S = 10
 """Added to `crash_ms`, so that a host that was switched off just before its replacement is not reported as alive."""
 

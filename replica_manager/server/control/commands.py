@@ -101,7 +101,6 @@ class OperatorCommands:
     async def roll(self, images: dict[int, str]) -> Started:
         """Start a roll-out of `images`, which maps servers to image names, and return its number."""
         self._require_serving()
-        # An older release would take two images for the name of one, so such an entry must not reach the log.
         if objection := image_set_objection(self._server.core.cell, images):
             raise RequestRefused("no_effect", f"no roll-out was started: {objection}")
         asked, token = self._server.core.roll_out_answers, self._server.order_roll_out(images)

@@ -20,7 +20,7 @@ from replica_manager.admin.operations import prepare_stop
 from replica_manager.byzantine.configured import application_of
 from replica_manager.config.byzantine_rules import is_remote_client, remote_client
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 from replica_manager.protocol.control_methods import Call, Control
 from replica_manager.protocol.following import OFFER_BYTES, Assurance, Progress, Question, Standing
 from replica_manager.protocol.modes import mode_of
@@ -41,7 +41,6 @@ from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.state.backups.collecting import voters_of
 from replica_manager.state.backups.writing import RETRY_DELAYS_S, export_with_retries
 from replica_manager.state.standby import decisions
-from replica_manager.state.standby.decisions import detach as detach  # Release 0.4.0 had it here.
 from replica_manager.state.standby.follower import ROUND_S, Follower, retire
 from replica_manager.state.standby.images import first_images
 from replica_manager.state.standby.primary import ANSWER_S, ASK_S, Connections, Voters
@@ -350,13 +349,7 @@ class NewCells(Cells):
 
 
 def _absence(servers: Connections) -> str:
-    """Say why a server gave no answer in the last call; empty if all have answered.
-
-    A server of an earlier release counts too. It could not even decode the membership of a cell that waits or has
-    ended.
-    """
+    """Say why a server gave no answer in the last call; empty if all have answered."""
     for server, error in servers.errors.items():
-        if isinstance(error, RequestRefused) and error.code == "not_found":
-            return f"server {server} cannot keep updates for a standby; upgrade SPARE on all servers"
         return f"server {server}: {shortened(error)}"
     return ""

@@ -203,19 +203,6 @@ def test_a_schedule_continues_after_a_failed_backup(
     assert (result.exit_code, counts, result.stderr.count("error: ")) == (0, [0, 1, 1], 1)
 
 
-def test_a_server_of_an_older_release_writes_the_file_itself(
-    tmp_path: Path, loop_thread: LoopThread, directory: Path
-) -> None:
-    with contextlib.closing(FakeCell(tmp_path, loop_thread)) as old:
-        old.servers[0].export_items = [{"done": {"point": 1, "parts": 1, "bytes": len(DATA), "digest": DIGEST}}]
-        written = old_backup(directory, 1).rename(directory / ".shop.incoming")
-        assert old.run("backup", str(directory)).exit_code == 0
-        assert old.servers[0].orders == [("export", {"path": str(written), "overwrite": True})]
-        damage(old_backup(directory, 2).rename(written))
-        assert old.run("backup", str(directory), *ONLY_ONE).exit_code == 1
-    assert [one.number for one in list_backups(directory)] == [1]
-
-
 def test_the_list_verifies_on_request(cell: FakeCell, directory: Path) -> None:
     old_backup(directory, 1)
     damage(old_backup(directory, 2))

@@ -25,14 +25,14 @@ class Member:
 
     def __init__(self, config: Config) -> None:
         self.state, self.log = MaintenanceState(config, S0, lambda: self), EventLog(0, lambda: 0)
-        self.links, self.sent = {S1: True, W0: True}, list[tuple[MemberId, bool]]()
+        self.links, self.sent = [S1, W0], list[MemberId]()
         self.log.is_planned = self.state.explains
 
     def record(self, kind: str, /, **data: Any) -> None:
         self.log.record(kind, **data)
 
-    def linked_peers(self) -> list[tuple[MemberId, bool]]:
-        return list(self.links.items())
+    def linked_peers(self) -> list[MemberId]:
+        return self.links
 
     def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
         self.sent.append((member, message.is_on))
@@ -78,14 +78,6 @@ def test_maintenance_becomes_an_alarm_when_its_time_is_up(config: Config) -> Non
     member.state.look(lambda: True)
     assert (member.kinds(), member.state.members) == (["maintenance_began", "maintenance_overdue"], set())
     assert severity_of("maintenance_overdue", {}) == member.severity("peer_unreachable", member="s1") == "warning"
-
-
-def test_a_former_release_is_told_nothing_and_ends_its_maintenance_by_connecting(config: Config) -> None:
-    member = Member(config)
-    member.state.on_message(S1, Maintenance(is_on=True))
-    member.links[S1] = False
-    member.state.look(lambda: True)
-    assert (member.kinds()[-1], member.sent) == ("maintenance_ended", [(W0, False)])
 
 
 def test_a_planned_return_is_quiet_until_the_member_is_back_but_a_lost_log_is_not(config: Config) -> None:

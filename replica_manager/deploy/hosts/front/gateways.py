@@ -372,7 +372,7 @@ def unit_tasks(
 def as_credentials(files: dict[str, bytes]) -> dict[str, bytes]:
     """Return the files within systemd's size limit for credentials, or raise `DeployError`.
 
-    The handovers are compressed only if necessary, because releases up to 0.3.0 cannot read them in that form.
+    The handovers are compressed only if necessary.
     """
     if sum(map(len, files.values())) > CREDENTIAL_BYTES_MAX:
         files = files | {name: gzip.compress(files[name], mtime=0) for name in files if name.endswith(HANDOVERS)}

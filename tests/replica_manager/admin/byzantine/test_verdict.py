@@ -182,8 +182,8 @@ def test_no_server_can_allow_a_stop_by_its_own_word(config: Config) -> None:
     assert not view_with(config, whole[0]).is_redundancy_whole
 
 
-def test_the_repair_of_an_older_server_is_an_obstacle(config: Config) -> None:
-    repairing = report_of(0, repair={"domain": "s0.g2", "step": "takes its state"})
+def test_the_obstacle_of_one_server_is_a_gap(config: Config) -> None:
+    repairing = report_of(0, stop_obstacles=["server 0 is replacing a domain"])
     assert view_with(config, repairing, *map(report_of, (1, 2, 3))).redundancy_gaps() == [
         "server 0 is replacing a domain"
     ]

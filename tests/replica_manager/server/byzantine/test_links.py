@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.pbft.membership import Copied, Pairing
-from agreement.pbft.messages import AskVotes, Fetch, Request
+from agreement.pbft.messages import Fetch, Request
 from replica_manager.byzantine.client_messages import (
     NAME_TAKEN,
     Confirmed,
@@ -25,7 +25,7 @@ from replica_manager.byzantine.link_proof import (
     frame_of,
     prove,
 )
-from replica_manager.byzantine.messages import StateFetched, Vouches
+from replica_manager.byzantine.messages import StateFetched
 from replica_manager.byzantine.replies import LOST
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.deploy.machine.loopback_ports import free_port
@@ -237,16 +237,6 @@ async def test_a_server_or_client_of_an_old_release_is_refused_with_the_missing_
         await (await dial(bench.config, name, bench._stack, offers=offers)).closed()
     await eventually(lambda: len(bench.logged("peer_refused", "detail")) == len(old))
     assert all(text.endswith("upgrade it to 0.5.0 first") for text in bench.logged("peer_refused", "detail"))
-
-
-@on_bench
-async def test_a_server_of_release_0_3_0_gets_no_vouches(bench: Bench) -> None:
-    old = await bench.join("s1")
-    await eventually(lambda: bench.links.is_up(1))
-    for message in (Vouches(0), AskVotes(0)):
-        bench.links.send("s1", message)
-    bench.flush()
-    assert await old.receive() == AskVotes(0)
 
 
 async def shut_certificate_out(bench: Bench, name: str) -> None:
