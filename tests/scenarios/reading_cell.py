@@ -4,7 +4,6 @@ from dataclasses import replace
 from itertools import count
 
 from exec_wrapper.protocol.wire import Execute, FromWrapper, Read, ReadDone, ToWrapper
-from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.settings import CoreSettings
@@ -94,7 +93,7 @@ class ReadingCell(LockstepCell):
 
     domains: dict[DomainId, ReadingDomain]
 
-    def __init__(self, mode: ModeName = "spare", version: int = 3, **settings: object) -> None:
+    def __init__(self, mode: ModeName = "spare", **settings: object) -> None:
         servers = range(mode_of(mode, 1).server_count)
         own = [replace(core_settings(server, 1, mode_name=mode), asks_for_reads=True, **settings) for server in servers]
         self.lead = 0
@@ -109,7 +108,7 @@ class ReadingCell(LockstepCell):
         for core in self.cores:
             for name in core.feeds:
                 core.on_domain_linked(name, self.domains[name].hello())
-        self.order_entry(VersionRaised(version, 0))
+        self.settle()
         self.writer, self.reader = Client(self), Client(self)
         if not settings.get("clock_start_us"):
             self.writer.send(b"set a old")

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from agreement.paxos.messages import ServerLeft
-from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
@@ -56,7 +55,6 @@ def _end_while_executing(cell: LockstepCell, *domains: DomainId) -> int:
 def test_a_request_that_one_domain_survived_stays_quarantined_and_can_be_retried() -> None:
     """It had crashed two of three domains. It gets no more votes, since the third domain has it on its disk."""
     former = LockstepCell(is_repairing=False, faults=replace(FAULTS, extra_active=1))
-    former.order_entry(VersionRaised(2, 0))
     _write(former, 10)
     former.pass_time(5_000)
     assert [one.domain for one in former.cores[0].cell.domains_in(Role.ACTIVE)] == [A0, P0, A1]
@@ -87,7 +85,6 @@ def test_a_request_that_one_domain_survived_stays_quarantined_and_can_be_retried
 def test_a_domain_that_claims_to_have_survived_a_request_exposes_no_correct_one(has_liar: bool) -> None:
     """The request had crashed all active domains, and was withheld from both passive replicas."""
     former = Collecting(1, 2)
-    former.order_entry(VersionRaised(2, 0))
     sinks = [RecordingSink() for _ in range(4)]
     clients = [former.open_client(0, sink) for sink in sinks]
     for index, payload in enumerate((b"append a x", b"append a y", b"append a z", b"set poison 1")):
@@ -113,7 +110,6 @@ def test_a_domain_that_claims_to_have_survived_a_request_exposes_no_correct_one(
 def test_if_the_domain_that_tries_a_request_is_silent_the_next_one_tries_it() -> None:
     """f = 2: one domain crashed just before the power cut, and one is silent after it. The request caused neither."""
     former = LockstepCell(2, is_repairing=False)
-    former.order_entry(VersionRaised(2, 0))
     _write(former, 3)
     former.pass_time(4_000)
     number = _end_while_executing(former, A0)
@@ -131,7 +127,6 @@ def test_if_the_domain_that_tries_a_request_is_silent_the_next_one_tries_it() ->
 def test_without_voting_no_domain_waits_for_a_survivor() -> None:
     """`mode = "crash"`: one domain had crashed, and the disk of the other one lacks a request that it had answered."""
     former = LockstepCell(mode="crash")
-    former.order_entry(VersionRaised(2, 0))
     _write(former, 10)
     former.pass_time(5_000)
     synced = former.sequence + 1
@@ -145,7 +140,7 @@ def test_without_voting_no_domain_waits_for_a_survivor() -> None:
 
 
 def test_a_cursor_beyond_the_log_does_not_remove_the_protection_of_later_requests() -> None:
-    """Cells at protocol version 1 accept such a cursor."""
+    """A stored log of protocol version 1 may have such a cursor."""
     former = LockstepCell(is_repairing=False)
     _write(former, 10)
     former.pass_time(3_000)
@@ -170,7 +165,6 @@ def test_a_cursor_beyond_the_log_does_not_remove_the_protection_of_later_request
 def test_a_crashing_request_reaches_no_passive_replica_right_after_a_restart(after_ms: int) -> None:
     """They stay passive; otherwise a single request would crash every domain."""
     former = LockstepCell(is_repairing=False)
-    former.order_entry(VersionRaised(2, 0))
     _write(former, 5)
     former.pass_time(5_000)
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))

@@ -17,8 +17,8 @@ from tests.simulation.fake_domain import SLOWLY
 SLOW = b"get a" + SLOWLY
 
 
-def reading(version=5, **settings):
-    cell = ReadingCell(version=version, **settings)
+def reading(**settings):
+    cell = ReadingCell(**settings)
     assert cell.reader.send(SLOW) is None
     return cell
 
@@ -51,18 +51,11 @@ def test_r6_a_detached_read_runs_once_beside_writes_although_one_replica_takes_t
 
 
 def test_r6_a_quick_read_of_the_same_batch_does_not_wait_and_nothing_counts_as_stalled():
-    cell = ReadingCell(version=5)
+    cell = ReadingCell()
     cell.reader.queue(SLOW)
     assert cell.writer.send(b"get a") == b"old"
     core = cell.cores[0]
     assert (core.running(), core.awaited_by_clients(), core.is_running(cell.reader.id)) == (None, None, True)
-
-
-def test_r6_a_write_waits_in_a_cell_at_an_older_version():
-    cell = reading(version=4)
-    assert cell.writer.send(b"set a new") is None
-    finish(cell)
-    assert (cell.reader.result, cell.writer.result[-3:]) == (b"old", b"new")
 
 
 def test_r6_no_write_is_blamed_for_a_crash_beside_a_detached_read_and_reads_pause():
@@ -95,7 +88,7 @@ def test_r6_a_domain_must_not_detach_a_read_twice():
 
 
 def test_r6_a_domain_must_not_detach_too_many_reads():
-    cell = ReadingCell(version=5)
+    cell = ReadingCell()
     for count in (DETACHED_READS_MAX, 1):
         assert not cell.told("domain_misbehaved")
         cell.cores[1].on_peer_message(0, Reads(0, cell.random(), cell.sequence, 0, [SLOW] * count), cell.now_ms)
@@ -138,7 +131,7 @@ def test_r7_a_detached_read_is_tried_again_after_a_recovery(kind):
 
 @pytest.mark.parametrize("refusers", [(1,), (0, 1)])
 def test_r7_a_detached_read_is_ordered_if_the_refusals_last(refusers):
-    cell = ReadingCell(version=5)
+    cell = ReadingCell()
     cell.delay(Reads)
     cell.reader.send(SLOW)
     for server in refusers:
@@ -158,7 +151,7 @@ def test_r2_an_old_client_id_reads_while_the_table_has_room():
 
 def test_long_reads_are_limited_singly_by_batch_and_in_total(monkeypatch):
     monkeypatch.setattr(origin, "OPEN_BYTES_MAX", 10 * origin.PAYLOAD_BYTES_MAX)
-    cell = ReadingCell(version=5, request_bytes_max=100_000)
+    cell = ReadingCell(request_bytes_max=100_000)
     assert cell.reader.send(b"get a ".ljust(origin.PAYLOAD_BYTES_MAX + 1)) == b"old"
     cell.delay(ReadVotes, Reads)
     for client in [Client(cell) for _ in range(11)]:
@@ -168,7 +161,7 @@ def test_long_reads_are_limited_singly_by_batch_and_in_total(monkeypatch):
 
 
 def test_long_reads_that_wait_for_a_domain_are_limited():
-    cell, payloads = ReadingCell(version=5), [b"get a ".ljust(64 * 1024)] * 16
+    cell, payloads = ReadingCell(), [b"get a ".ljust(64 * 1024)] * 16
     cell.pause(ACTIVE_1)
     for _ in range(50):
         cell.cores[1].on_peer_message(0, Reads(0, cell.random(), cell.sequence, 0, payloads), cell.now_ms)

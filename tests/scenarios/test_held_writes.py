@@ -63,7 +63,7 @@ def test_r8_a_silent_domain_does_not_hold_writes_for_long():
 
 
 def test_r8_a_detached_read_holds_no_write():
-    cell = with_lanes(ReadingCell(version=5), 2)
+    cell = with_lanes(ReadingCell(), 2)
     cell.reader.queue(b"get a" + SLOWLY)
     assert cell.writer.send(b"set a new").endswith(b"new")
     assert cell.reader.result is None

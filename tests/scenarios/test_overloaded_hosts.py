@@ -2,7 +2,6 @@
 
 import pytest
 
-from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
@@ -13,7 +12,6 @@ from tests.scenarios.stalls import outcomes, pass_time, roles, suspected, told, 
 def run_late(slowdown: float, seconds: int, *, uses_cpu: bool) -> LockstepCell:
     """The active replica of server 1 takes `seconds` for a request; only its host is loaded."""
     cell, sink = LockstepCell(1), RecordingSink()
-    cell.order_entry(VersionRaised(3, 0))
     (client,) = with_clients(cell, sink, 1)
     pass_time(cell, 100)
     cell.pause(ACTIVE_1)

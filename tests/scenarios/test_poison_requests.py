@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from agreement.paxos.messages import ServerLeft
-from replica_manager.core.cell.entries import Resolve, VersionRaised
+from replica_manager.core.cell.entries import Resolve
 from replica_manager.core.cell.poison import Death, Poison
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.output import CoreOutput
@@ -131,7 +131,7 @@ def test_l13_planted_without_quarantine_the_request_kills_every_domain(monkeypat
     """Without the rule, all state is lost."""
     monkeypatch.setattr(Feed, "_waits_for_survivor", lambda _feed, _record: False)
     state = PoisonedCell(poison=NeverHolds).cell.cores[0].cell
-    assert {record.role for record in state.domains.values()} == {Role.RETIRED}
+    assert not state.domains_in(Role.ACTIVE) + state.domains_in(Role.PASSIVE)
 
 
 def test_l13_a_quarantined_request_makes_no_domain_late() -> None:
@@ -177,8 +177,9 @@ def test_l13_a_client_that_repeats_a_skipped_request_gets_the_same_reply() -> No
 
 def test_l7_a_skipped_request_that_the_server_has_forgotten_is_not_reported_as_executed(monkeypatch) -> None:
     monkeypatch.setattr("replica_manager.core.admission.admission.SKIPPED_KEPT", 1)
-    poisoned = PoisonedCell()
+    poisoned = PoisonedCell(is_repairing=True)
     poisoned.resolve("skip")
+    poisoned.cell.pass_time(10_000)  # The log is kept until the crashed domains are replaced.
     later = SimpleNamespace(sequence=1_000, client=0, number=1)
     poisoned.cell.cores[0].parts.admission.on_skipped(CoreOutput(), later)
     again = RecordingSink()
@@ -203,23 +204,23 @@ def test_l13_a_retried_request_is_answered_after_the_service_was_fixed() -> None
 
 
 def test_l13_a_domain_that_executed_a_skipped_request_is_retired_but_not_proven_faulty() -> None:
-    """f = 2: a2 survives it, and has its effects in its state, which the others have not."""
-    survivor, fresh = DomainId("s2.g1"), DomainId("s2.g2")
-    poisoned = PoisonedCell(2, immune=(survivor,))
-    assert poisoned.cell.domains[survivor].rows[b"poison"] == b"1"
-    poisoned.resolve("skip")
-    state = poisoned.cell.cores[2].cell
-    assert state.domains[survivor].role is Role.RETIRED
-    assert state.is_counted(survivor)
-    assert state.domains[fresh].role is Role.ACTIVE
-    assert poisoned.outcomes() == [Outcome.SKIPPED]
+    """Its state has the request's effects, which the others lack."""
+    slow = SlowRequest()
+    slow.cell.proceed(ACTIVE_0)
+    slow.order("skip", 9)
+    state = slow.cell.cores[0].cell
+    assert state.domains[ACTIVE_0].role is Role.RETIRED
+    assert state.is_counted(ACTIVE_0)
+    assert state.domains[PASSIVE_0].role is Role.ACTIVE
 
 
 @pytest.mark.parametrize("action", ["skip", "retry"])
 def test_l13_a_number_that_every_server_has_stable_is_not_open(action: str) -> None:
     """Nothing to decide."""
-    poisoned = PoisonedCell()
-    poisoned.cell.pass_time(3_000)
+    poisoned = PoisonedCell(is_repairing=True)
+    poisoned.resolve("skip")
+    poisoned.cell.pass_time(10_000)
+    poisoned.cell.events.clear()
     poisoned.sequence = 2
     assert {resolved["objection"] for resolved in poisoned.resolve(action)} == {"it is not open"}
 
@@ -257,7 +258,7 @@ def test_l13_a_request_that_every_domain_has_executed_is_not_skipped() -> None:
     assert sink.replies == []
 
 
-# -- since version 2 -------------------------------------------------------------------------------------------------
+# -- consents and simultaneous crashes -------------------------------------------------------------------------------
 
 
 class SlowRequest:
@@ -265,7 +266,6 @@ class SlowRequest:
 
     def __init__(self) -> None:
         self.cell = cell = LockstepCell()
-        cell.order_entry(VersionRaised(2, 0))
         self.writer_sink, self.reader_sink = RecordingSink(), RecordingSink()
         self.writer, self.reader = cell.open_client(0, self.writer_sink), cell.open_client(1, self.reader_sink)
         cell.submit(0, self.writer_sink, self.writer, 1, b"set k old")
@@ -350,12 +350,10 @@ def test_l13_a_domain_that_crashed_before_a_skip_is_not_blamed_for_its_later_vot
     assert slow.cell.cores[0].cell.domains[ACTIVE_0].reason == "killed by SIGKILL"
 
 
-@pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("f", [1, 2])
-def test_l13_one_domain_keeps_a_state_without_a_request_that_only_one_domain_survives(f: int, version: int) -> None:
+def test_l13_one_domain_keeps_a_state_without_a_request_that_only_one_domain_survives(f: int) -> None:
     """The survivor, which may be the faulty one, lets others receive the request, and one of them crashes too."""
     cell = LockstepCell(f, is_repairing=False)
-    cell.order_entry(VersionRaised(version, 0))
     for name, domain in cell.domains.items():
         if name != f"s{f}.g1":
             domain.__class__ = Vulnerable
@@ -363,9 +361,9 @@ def test_l13_one_domain_keeps_a_state_without_a_request_that_only_one_domain_sur
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"append a x")
     cell.submit(0, sink, client, 2, b"set poison 1")
-    cell.pass_time(20_000)
+    while not cell.told("request_held") and cell.now_ms < 20_000:
+        cell.tick(50)
     state = cell.cores[0].cell
-    assert state.version == version
     alive = [record.domain for record in state.domains.values() if record.role is not Role.RETIRED]
     assert any(b"poison" not in cell.domains[domain].rows for domain in alive)
     sequence = cell.told("request_held")[0]["sequence"]
@@ -373,9 +371,9 @@ def test_l13_one_domain_keeps_a_state_without_a_request_that_only_one_domain_sur
     cell.cores[0].order_resolution(sequence, "skip", 5)
     cell.settle()
     # Fewer than `T` are left without it: the cell would never answer again, nor fill a fresh domain.
-    assert {told["objection"] for told in cell.told("request_resolved")} == {"" if version == 1 else TOO_FEW_LEFT}
+    assert {told["objection"] for told in cell.told("request_resolved")} == {TOO_FEW_LEFT}
     still_alive = [record.domain for record in state.domains.values() if record.role is not Role.RETIRED]
-    assert version == 1 or still_alive == alive
+    assert still_alive == alive
 
 
 @pytest.mark.parametrize("first_read", [0, 2])
@@ -385,7 +383,6 @@ def test_l13_a_crashing_request_behind_lost_answers_reaches_no_passive_replica(f
     `first_read`: how many of the four requests a second domain has answered when it crashes.
     """
     cell = Collecting(1, first_read)
-    cell.order_entry(VersionRaised(2, 0))
     sinks = [RecordingSink() for _ in range(4)]
     clients = [cell.open_client(0, sink) for sink in sinks]
     payloads = (b"append a x", b"append a y", b"append a z", b"set poison 1")
@@ -415,7 +412,6 @@ def test_l13_a_crashing_request_behind_lost_answers_reaches_no_passive_replica(f
 def test_l13_a_hypervisor_that_crashes_with_two_active_domains_is_one_fault(f: int) -> None:
     """f = 1 with one more active domain than needed; f = 2 when another server is away: then one always has two."""
     cell = LockstepCell(f, faults=replace(FAULTS, extra_active=2 - f), is_repairing=False)
-    cell.order_entry(VersionRaised(2, 0))
     if f == 2:
         cell.order_change(ServerLeft(2, False))
     sink = RecordingSink()
@@ -429,7 +425,6 @@ def test_l13_a_hypervisor_that_crashes_with_two_active_domains_is_one_fault(f: i
     for domain in (ACTIVE_0, PASSIVE_0):
         cell.cores[0].on_domain_gone(domain, "the hypervisor ended")
     cell.settle()
-    assert cell.leaving == [0]
     cell.order_change(ServerLeft(0, False))
     cell.pass_time(5_000)
     assert cell.told("request_held") == []

@@ -7,7 +7,7 @@ import pytest
 
 from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Executed, Failed, Read, ReadDone
-from replica_manager.core.cell.entries import RestartBegun, VersionRaised
+from replica_manager.core.cell.entries import RestartBegun
 from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
 from replica_manager.core.manager import REST_MS, SETTLE_MS
 from replica_manager.core.reads import execution, origin
@@ -244,7 +244,6 @@ def test_r1_batches_wait_in_the_order_of_their_positions():
     cell.writer.send(b"get a")
     cell.lead = 1
     cell.reader.send(b"get a")
-    cell.order_entry(VersionRaised(3, 0))
     assert (cell.reader.result, cell.writer.result, cell.counts) == (b"old", None, (1, 0))
 
 
@@ -259,10 +258,6 @@ def test_r1_a_server_whose_wrapper_has_no_reads_refuses():
     cell.cores[1].feeds[ACTIVE_1].read_prefixes = ()
     assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
     assert not cell.domains[ACTIVE_1].reads
-
-
-def test_r1_a_cell_at_an_older_version_orders_every_request():
-    assert not ReadingCell(version=2).is_reading()
 
 
 def test_r1_the_first_request_of_a_cell_with_a_set_clock_is_ordered():

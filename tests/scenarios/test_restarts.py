@@ -1,7 +1,5 @@
 """L4: a cell that restarts from its disks keeps everything that was acknowledged, however far each disk is."""
 
-from contextlib import suppress
-
 import pytest
 
 from agreement.paxos.messages import Change, Entry, ServerLeft
@@ -10,15 +8,14 @@ from replica_manager.core.cell.entries import (
     Consent,
     RepairPoint,
     Resolve,
-    VersionRaised,
     decode_entry,
     encode_entry,
 )
 from replica_manager.core.execution import feed
-from replica_manager.core.membership.cell_restart import BOOT_AGAIN_MS
+from replica_manager.core.membership.cell_restart import BOOT_AGAIN_MS, LEAVE_MS
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import Position, Relay, Returned, StatusMessage
+from replica_manager.protocol.peer_messages import Position, Relay, StatusMessage
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
@@ -107,10 +104,9 @@ def test_a_domain_that_is_demoted_before_it_has_caught_up_still_executes_settled
     _require_alive(cell)
 
 
-def _restarted_with_slow_passive_domains(version: int) -> RestartedCell:
+def _restarted_with_slow_passive_domains() -> RestartedCell:
     """A cell whose passive replicas have long to execute what the active domains had on their disks."""
     former = LockstepCell()
-    former.order_entry(VersionRaised(version, 0))
     sink = RecordingSink()
     client = former.open_client(0, sink)
     for number in range(1, 301):
@@ -134,11 +130,10 @@ def _let_slow_replicas_execute(cell: RestartedCell, ms: int) -> None:
                     cell.proceed_with_one(name)
 
 
-@pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("victim", [P0, A1])
-def test_a_crash_while_settled_requests_are_executed_again_blocks_no_domain(victim: DomainId, version: int) -> None:
+def test_a_crash_while_settled_requests_are_executed_again_blocks_no_domain(victim: DomainId) -> None:
     """The request may have crashed the domain, but another domain survived it earlier and will not vote again."""
-    cell = _restarted_with_slow_passive_domains(version)
+    cell = _restarted_with_slow_passive_domains()
     core = cell.cores[int(victim[1])]
     cell.paused.pop(victim, None)
     core.on_domain_gone(victim, "killed")
@@ -211,7 +206,6 @@ def test_a_domain_without_a_disk_is_replaced() -> None:
 def test_no_domain_is_retired_while_no_machine_boots() -> None:
     """Memory is short, or a mount is late. The disks of retired domains are deleted, and these hold the only state."""
     former, _ = _former()
-    former.order_entry(VersionRaised(2, 0))
     cell = RestartedCell(former.agreed, {})
     with pytest.raises(AssertionError, match="'restarting', 'restarting'"):
         cell.come_back()
@@ -222,22 +216,9 @@ def test_no_domain_is_retired_while_no_machine_boots() -> None:
     _require_alive(cell)
 
 
-def test_servers_at_version_1_get_no_message_about_restarted_domains() -> None:
-    """They do not know the message, and would close the link."""
-    former, _ = _former()
-    for version in (1, 2):
-        cell, told = RestartedCell(former.agreed, {A1: 5, P1: 5}), list[object]()
-        cell.is_lost = lambda _server, _peer, message, told=told: told.append(message) is not None  # type: ignore[misc]
-        with suppress(AssertionError):
-            cell.come_back(2_000)
-        assert any(isinstance(message, Returned) for message in told) is (version == 2)
-        former.order_entry(VersionRaised(2, 0))
-
-
 def test_entries_of_an_earlier_restart_retire_no_domain() -> None:
     """The power fails again at each moment of a restart, and then no machine boots. The earlier boots do not count."""
     former, _ = _former()
-    former.order_entry(VersionRaised(2, 0))
     first = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
     first.come_back()
     for known in range(former.sequence, len(first.agreed) + 1):
@@ -250,11 +231,11 @@ def test_entries_of_an_earlier_restart_retire_no_domain() -> None:
 def test_a_server_on_which_no_machine_boots_leaves_a_cell_that_can_continue() -> None:
     """It joins again as a new member."""
     former, _ = _former()
-    former.order_entry(VersionRaised(2, 0))
     cell = RestartedCell(former.agreed, dict.fromkeys((A1, P1), former.sequence + 1))
+    cell.fresh_domain = lambda _domain: None
     cell.come_back()
+    cell.pass_time(LEAVE_MS + 1_000)
     assert set(cell.leaving) == {0}
-    cell.pass_time(5_000)
     assert cell.cores[1].cell.restarting is None, "it orders no further restart over the one that goes on"
 
 
@@ -266,8 +247,6 @@ def test_a_domain_that_claims_more_than_was_ever_ordered_decides_nothing() -> No
     cell = RestartedCell(former.agreed, {A0: former.sequence + 1, P1: former.sequence})
     cell.disks[P0] = liar = FakeDomain(P0)
     liar.cursor = 1_000_000
-    for core in cell.cores:
-        core.cell.version = 2  # programs of version 1 believe it
     cell.come_back()
     assert [core.cell.domains[P0].role for core in cell.cores] == [Role.RETIRED] * 2
     assert all(core.parts.buffer.prefix <= core.cell.sequence for core in cell.cores)

@@ -23,9 +23,12 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply as apply_agreed
 from replica_manager.core.faults.role_plan import plan_roles
+from replica_manager.core.membership.cell_restart import LEAVE_MS
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.peer_messages import StatusMessage
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import FAULTS, FEED, LockstepCell, RecordingSink
@@ -83,7 +86,10 @@ def outcome_when_two_servers_lose_their_domains(membership: type[Membership]) ->
     cell = LockstepCell(2)
     for core in cell.cores:
         core.parts.membership.__class__ = membership
-    kill(cell, PASSIVE_0, ACTIVE_0, PASSIVE_1, ACTIVE_1)
+    for domain in (PASSIVE_0, ACTIVE_0, PASSIVE_1, ACTIVE_1):
+        cell.cores[int(domain[1])].on_domain_gone(domain, "killed", is_final=True)  # else the cell would restart
+        cell.settle()
+    cell.pass_time(100)
     for server in cell.leaving:
         cell.order_change(ServerLeft(server, True))
     sink = RecordingSink()
@@ -112,8 +118,10 @@ def test_l3_a_server_asks_once_and_only_when_its_last_domain_is_gone() -> None:
     cell.pass_time(500)
     assert cell.cores[0].cell.domains[fresh].role is Role.STARTING
     assert cell.leaving == []
+    cell.fresh_domain = lambda _domain: None
+    cell.cores[0].on_peer_message(1, StatusMessage(MemberState.SERVING.value, 0), cell.now_ms)
     kill(cell, ACTIVE_0)
-    cell.pass_time(5_000)
+    cell.pass_time(2 * LEAVE_MS)
     assert cell.leaving == [0]
 
 

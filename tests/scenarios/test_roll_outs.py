@@ -278,7 +278,7 @@ def test_a_cell_whose_domains_are_run_by_a_command_has_nothing_to_roll_out() -> 
 def test_a_baseline_without_passive_replicas_rolls_nothing_out() -> None:
     """No domain could take over from a wrong new image."""
     state = CellState(1, 10, mode="appbft")
-    state.version = 2  # programs of version 1 begin it, and wait for ever
+    state.version = 2  # a stored log of version 1 may have such a roll-out
     for server in state.live_servers:
         order = Entry(server, 1, 1, encode_entry(SettleImage(server, OLD, 1)))
         apply(state, state.sequence + 1, order)
@@ -486,8 +486,6 @@ def test_an_image_that_is_about_to_prove_itself_does_not_serve_when_a_server_lea
 def test_a_domain_that_waits_to_be_replaced_by_an_unproven_one_does_not_count_as_staying() -> None:
     """Its retirement was ordered when a server left, so only one of two domains would have remained (seed 741349)."""
     bench = Bench()
-    for core in bench.cell.cores:
-        core.cell.version = 2  # programs of version 1 count it
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
     bench.cell.settle()
     bench.load(60_000, until=lambda: roles(bench.cell).get(FRESH_0) is Role.ACTIVE or is_switching(bench))
@@ -511,7 +509,6 @@ def test_a_domain_that_reads_only_old_formats_is_not_sent_a_newer_one() -> None:
     state = cell.cores[0].cell
     for core in cell.cores:
         core.cell.roll_outs.state_format = 2
-        core.cell.version = 2  # programs of version 1 do not look at that
     for domain in cell.domains.values():
         domain.newest_format = 2
     cell.order_entry(RepairPoint([FRESH_0], 0, state.sequence, OLD, 1))

@@ -18,7 +18,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.scrubs import Comparison, Ending
 from replica_manager.protocol.status import Status
-from replica_manager.protocol.version import NEWEST_VERSION, SCRUBS_SINCE
+from replica_manager.protocol.version import NEWEST_VERSION
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.scenarios.best_effort_cell import BestEffortCell
 from tests.scenarios.domains import ACTIVE_0, ACTIVE_1, FRESH_0, PASSIVE_0, PASSIVE_1, kill, role, serves, stored
@@ -38,7 +38,6 @@ class RewindingCell(BestEffortCell):
 
 def new_cell(
     f: int = 1,
-    version: int = NEWEST_VERSION,
     *,
     is_blocking: bool = False,
     is_repairing: bool = True,
@@ -49,7 +48,7 @@ def new_cell(
         core.parts.rest.is_blocking = is_blocking
         for name, feed in core.feeds.items():
             feed.is_blocking = cell.domains[name].is_blocking = is_blocking
-    cell.order_entry(VersionRaised(version, 0))
+    cell.order_entry(VersionRaised(NEWEST_VERSION, 0))
     return stored(cell=cell)
 
 
@@ -85,18 +84,11 @@ def test_d4_a_scrub_has_a_replica_that_differs_replaced(victim: DomainId, f: int
     assert values(cell) == [b"value"] * 2 * (f + 1)
 
 
-@pytest.mark.parametrize("version", [SCRUBS_SINCE - 1, NEWEST_VERSION])
-def test_d4_a_checkpoint_has_a_replica_that_differs_replaced(version: int) -> None:
-    cell = new_cell(version=version)
+def test_d4_a_checkpoint_has_a_replica_that_differs_replaced() -> None:
+    cell = new_cell()
     cell.domains[PASSIVE_0].rows[KEY] = b"rotten"
     checkpoint(cell)
     assert (role(cell, PASSIVE_0), values(cell)) == (Role.RETIRED, [b"value"] * 4)
-
-
-def test_an_older_protocol_version_gets_no_entry_that_it_would_take_for_a_checkpoint() -> None:
-    cell = new_cell(version=SCRUBS_SINCE - 1)
-    assert scrub(cell) == Comparison(Ending.COMPARED, "states are not compared before protocol version 5")
-    assert not donors(cell)
 
 
 def test_d4_a_scrub_blocks_the_active_replicas_only_briefly_or_to_end_a_tie() -> None:

@@ -35,7 +35,6 @@ class JoinedCell(LockstepCell):
 def test_a_learner_starts_again_if_it_has_executed_a_skipped_request() -> None:
     """It counts votes itself, and is not asked for its consent."""
     cell = JoinedCell()
-    cell.order_entry(VersionRaised(2, 0))
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"append k x")
@@ -71,7 +70,6 @@ def test_a_learner_starts_again_if_it_has_executed_a_skipped_request() -> None:
 def test_a_request_that_a_server_may_have_answered_before_it_left_is_not_skipped() -> None:
     """Its last messages are lost."""
     cell = LockstepCell(is_repairing=False)
-    cell.order_entry(VersionRaised(2, 0))
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     cell.order_entry(Promote(P0, cell.sequence))  # as after a fault on server 1
@@ -111,7 +109,6 @@ def test_a_request_that_a_later_reply_has_revealed_is_not_skipped() -> None:
 def test_a_request_that_may_have_been_answered_before_a_restart_is_not_skipped() -> None:
     """It is in the log, and on no domain's disk."""
     former = LockstepCell(is_repairing=False)
-    former.order_entry(VersionRaised(2, 0))
     sink = RecordingSink()
     client = former.open_client(0, sink)
     former.submit(0, sink, client, 1, b"append k x")
@@ -134,7 +131,6 @@ def test_a_request_that_may_have_been_answered_before_a_restart_is_not_skipped()
 def test_a_domain_that_executed_entries_that_all_logs_have_lost_is_retired() -> None:
     """`--accept-loss`: entries of the restart itself have been ordered in the places of those that were lost."""
     former = LockstepCell(is_repairing=False)
-    former.order_entry(VersionRaised(2, 0))
     sink = RecordingSink()
     client = former.open_client(0, sink)
     for number in range(1, 11):

@@ -169,9 +169,3 @@ def test_a_paused_server_finishes_its_entry_and_begins_no_other() -> None:
     assert cell.assembled.payload == entry
     sender.is_paused = False
     assert sender.route([])
-
-
-def test_a_cell_of_version_2_orders_no_fragments() -> None:
-    cell, entry = cell_with_request()
-    cell.version = 2
-    assert Fragmenter(0, 1, TINY, cell).route([entry]) == [entry]

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
-from replica_manager.core.cell.entries import CellEntry, Consent, SkipConsent, Stopped, decode_entry
+from replica_manager.core.cell.entries import CellEntry, SkipConsent, decode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.power import Power
@@ -108,7 +108,7 @@ def test_a_server_consents_to_skip_an_open_request_and_freezes_its_vote(
     bench.record().stable_digest = RIGHT if is_stable else None
     bench.resolver.on_consent_wanted(sequence, 5, bench.output)
     (consent,) = bench.ordered()
-    assert isinstance(consent, Consent)
+    assert isinstance(consent, SkipConsent)
     assert (consent.sequence, consent.is_open) == (sequence, is_open)
     assert bench.record().is_frozen is (is_open and sequence == 1)
 
@@ -125,7 +125,8 @@ def test_a_domain_that_was_not_sent_the_number_has_nothing_of_it(
     if is_gone:
         bench.feeds[PASSIVE].on_gone()
     bench.resolver.on_consent_wanted(1, 5, bench.output)
-    assert bench.ordered() == [Consent(1, True, has_fresh)]
+    (consent,) = bench.ordered()
+    assert (consent.is_open, consent.has_fresh_domain) == (True, has_fresh)
 
 
 def test_a_consent_names_its_token_and_the_domains_that_executed() -> None:
@@ -150,14 +151,13 @@ def test_nothing_behind_a_number_becomes_stable_while_servers_are_asked_to_skip_
     assert bench.record(2).stable_digest == RIGHT
 
 
-def test_a_skip_ends_the_request_and_retires_the_domains_that_executed_it() -> None:
-    """Their state may reflect it."""
+def test_a_skip_ends_the_request() -> None:
     bench = Bench()
     bench.record().is_frozen = bench.record().is_held = True
     bench.resolve("skip")
     record = bench.record()
     assert (record.is_skipped, record.is_frozen, record.stable_digest) == (True, False, vote_digest(b"", b""))
-    assert bench.ordered() == [Stopped(ACTIVE, "it was handed request 1, which was skipped", 7)]
+    assert bench.ordered() == [], "the cell itself retires the domains that executed it"
     assert [one.sequence for one in bench.output.resolved] == [1]
     assert [event.kind for event in bench.output.events] == ["request_resolved"]
 
@@ -289,7 +289,7 @@ def test_a_command_is_not_open_and_the_cell_decides_about_positions_outside_the_
 def consents(bench: Bench, sequence: int = 1, *, is_automatic: bool = False) -> bool:
     bench.resolver.on_consent_wanted(sequence, 5, bench.output, is_automatic=is_automatic)
     consent = bench.ordered()[-1]
-    assert isinstance(consent, Consent)
+    assert isinstance(consent, SkipConsent)
     return consent.is_open
 
 

@@ -155,7 +155,7 @@ def test_a_request_that_takes_longer_than_any_may_stops_its_domain() -> None:
     cell = LockstepCell(1, is_repairing=False)
     cell.domains[ACTIVE_1].__class__ = Loops
     for server in (0, 1):
-        cell.cores[server].on_domain_gone(DomainId(f"s{server}.g2"), "killed: nobody can take its place")
+        cell.cores[server].on_domain_gone(DomainId(f"s{server}.g2"), "killed: nobody can take its place", is_final=True)
         cell.settle()
     cell.pass_time(100)
     sink = RecordingSink()

@@ -205,7 +205,7 @@ class Judged:
         ([("stopping", 9), ("maintenance", 50), ("whole", 1)], ""),
         ([("maintenance", 9), ("server left", 9)], "degraded"),
         ([("maintenance and a dead witness", 9), ("maintenance without a quorum", 9)], "degraded below_threshold"),
-        ([("paused", 9), ("version 1", 9), ("starting", 9)], ""),
+        ([("paused", 9), ("version 6", 9), ("starting", 9)], ""),
     ],
 )
 def test_a_lasting_condition_raises_one_alarm(course: list[tuple[str, int]], alarms: str) -> None:

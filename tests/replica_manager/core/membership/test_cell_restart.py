@@ -28,7 +28,7 @@ TOKEN, RUN_ID, NOW_MS = 50, 7, 10_000
 class Bench:
     """One server of a cell with two, that has just started."""
 
-    def __init__(self, server: int = 0) -> None:
+    def __init__(self, server: int = 0, *, has_witnesses: bool = True) -> None:
         self.cell = CellState(1, 100)
         self.feeds: dict[DomainId, Feed] = {}
         self.requests = RequestLog()
@@ -41,6 +41,7 @@ class Bench:
             self.buffer,
             lambda name, role: Feed(name, role, FEED, 10),
             RUN_ID,
+            has_witnesses,
         )
         self.output = CoreOutput()
 
@@ -163,7 +164,8 @@ def test_an_unanswered_restart_does_not_explain_a_serving_peer() -> None:
 
 @pytest.mark.parametrize("retired", [A1, P1])
 def test_a_serving_peer_with_one_domain_shows_that_the_cell_continued(retired: DomainId) -> None:
-    bench = Bench()
+    """With witnesses, one domain would be too few, and the peer would restart too (D3)."""
+    bench = Bench(has_witnesses=False)
     bench.restart.note_peer(1, MemberState.SERVING)
     bench.cell.table.change(bench.cell.domains[retired], Role.RETIRED, "crashed", 1)
     assert bench.restart.has_missed_the_cell()

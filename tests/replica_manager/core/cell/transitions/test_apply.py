@@ -6,6 +6,7 @@ import pytest
 from agreement.changes import ServerJoined, ServerLeft
 from replica_manager.core.cell.effects import (
     DomainSuspected,
+    RaiseIgnored,
     RequestAccepted,
     RequestRefused,
     RequestRepeated,
@@ -153,7 +154,7 @@ def test_the_version_is_not_raised_while_a_server_is_out_of_the_cell() -> None:
     """It may come back with an older release."""
     cell = OrderedCell()
     cell.order(ServerLeft(1, True))
-    assert (cell.order(VersionRaised(2, 0)), cell.state.version) == ((), 1)
+    assert (cell.order(VersionRaised(2, 9)), cell.state.version) == ((RaiseIgnored(9),), 1)
 
 
 def test_no_domain_is_demoted_in_a_mode_without_passive_replicas() -> None:
