@@ -186,7 +186,7 @@ def test_l7_a_skipped_request_that_the_server_has_forgotten_is_not_reported_as_e
     poisoned.cell.submit(0, again, poisoned.client, 1, b"set poison 1")
     for number in range(4, 124):  # until the passive domains have passed the request, and its record is deleted
         poisoned.cell.submit(0, poisoned.other_sink, poisoned.other, number, b"append a y")
-    poisoned.cell.pass_time(1_000)
+    poisoned.cell.pass_time(10_000)
     poisoned.cell.submit(0, again, poisoned.client, 1, b"set poison 1")
     assert [outcome for _, _, outcome, _ in again.replies] == [Outcome.SKIPPED, Outcome.UNDECIDED]
 
@@ -203,14 +203,14 @@ def test_l13_a_retried_request_is_answered_after_the_service_was_fixed() -> None
     assert poisoned.next_outcome() is Outcome.ANSWERED
 
 
-def test_l13_a_domain_that_executed_a_skipped_request_is_retired_but_not_proven_faulty() -> None:
+def test_l13_a_domain_that_executed_a_skipped_request_is_retired_and_its_votes_no_longer_count() -> None:
     """Its state has the request's effects, which the others lack."""
     slow = SlowRequest()
     slow.cell.proceed(ACTIVE_0)
     slow.order("skip", 9)
     state = slow.cell.cores[0].cell
     assert state.domains[ACTIVE_0].role is Role.RETIRED
-    assert state.is_counted(ACTIVE_0)
+    assert not state.is_counted(ACTIVE_0)
     assert state.domains[PASSIVE_0].role is Role.ACTIVE
 
 

@@ -94,6 +94,8 @@ class SimulatedServer(SimulatedMember):
         self.options = options
         self._members = members
         self._plant = plant
+        self.awaits_floor = True
+        """Unset only by `pinned`."""
         self.checks_invariants = False
         """Set by `Run.go`. A run that counts costs leaves it off."""
         is_old = not options.is_upgraded or number in options.old_servers
@@ -373,7 +375,8 @@ class SimulatedServer(SimulatedMember):
                 rolling = self.core.cell.roll_outs.current
                 proving = "" if rolling is None else rolling.proving
                 before = Before.of(self.core.cell)
-                check_floor(before.version, delivery.entry)
+                if self.awaits_floor:
+                    check_floor(before.version, delivery.entry)
                 try:
                     self.core.deliver(delivery.sequence, delivery.entry)
                 except ReleaseTooOld as error:

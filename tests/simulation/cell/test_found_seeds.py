@@ -15,7 +15,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.storage.stored_state import LogCompactor
 from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.options import Options, draw_options, draw_pinned_options, draw_without_reads
-from tests.simulation.cell.pinned import with_empty_batches
+from tests.simulation.cell.pinned import with_early_start, with_empty_batches
 from tests.simulation.cell.run import Run
 from tests.simulation.marks import Mark, reaching
 
@@ -58,7 +58,7 @@ def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_positi
 
 def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> None:
     """In this seed server 2 asks to evict server 1 while there is no leader, and server 0 then leaves first."""
-    run = Run(280000596, replace(draw_options(280000596), planned_stops=0, backlog=Options.backlog))
+    run = Run(280000596, replace(draw_options(280000596), planned_stops=0, backlog=Options.backlog), with_early_start)
     situation = Mark(
         Reconfiguration._is_cancelled,
         "return isinstance",
@@ -71,7 +71,7 @@ def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> N
 
 
 def test_d3_a_server_does_not_restart_merely_because_it_has_not_heard_from_a_serving_peer() -> None:
-    run = Run(5485, draw_options(5485))
+    run = Run(5485, draw_options(5485), with_early_start)
     situation = Mark(
         CellRestart.is_awaited,
         "return has_returned",
@@ -88,7 +88,7 @@ def test_l12_a_server_that_has_rejoined_reports_again(monkeypatch: pytest.Monkey
     """In this seed server 0 is evicted, and rejoins while its peers refuse all requests."""
     if not reports_again:
         monkeypatch.setattr(Retention, "on_joined", lambda *_: None)
-    run = Run(4500000, draw_options(4500000))
+    run = Run(4500000, draw_options(4500000), with_early_start)
     run.world.run_until(5_000_000, lambda: False)
     evicted = [data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"]
     assert evicted == ([0] if reports_again else [0, 0])
@@ -96,7 +96,7 @@ def test_l12_a_server_that_has_rejoined_reports_again(monkeypatch: pytest.Monkey
 
 def test_a_domain_that_is_destroyed_while_it_boots_sends_no_hello_for_its_successor() -> None:
     """In this seed s0.g2 boots from its disk again before its first boot would have ended."""
-    run = Run(4893402303, draw_options(4893402303))
+    run = Run(4893402303, draw_options(4893402303), with_early_start)
     situation = Mark(HostedDomains._link, "return  # It has ended", "domain in self.running")
     with reaching(situation):
         run.go()
