@@ -133,7 +133,7 @@ class LiveCell(LocalCell):
         if self.program == REPOSITORY and not self.launcher and not is_member:
             return run_forked(words, environment, COMMAND_S)
         done = subprocess.run(
-            [*self.launcher, self.python, "-m", "replica_manager", *words],
+            [*self.launcher, self.python, "-P", "-m", "replica_manager", *words],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

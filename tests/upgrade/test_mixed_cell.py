@@ -48,21 +48,27 @@ def former(programs: dict[int, Path]) -> dict[int, Program]:
     return {version: Program(str(former_python()), path) for version, path in programs.items()}
 
 
-def use(cell: LiveCell, program: Program) -> None:
-    """Let `program` run the following commands."""
+@contextmanager
+def using(cell: LiveCell, program: Program) -> Iterator[None]:
+    """Let `program` run the commands."""
     cell.python, cell.program = program
+    try:
+        yield
+    finally:
+        cell.python, cell.program = CURRENT
+
+
+def created(make_cell: MakeCell, program: Program, **options: Any) -> LiveCell:
+    """Return a cell whose domains run `program` whatever its members run, as they would keep their images."""
+    command = COMMAND.format(python=program.python, service=SERVICE)
+    lines = command.replace("command = [", f'command = ["env", "PYTHONPATH={program.path}", ')
+    return make_cell(service_lines=lines, **options)
 
 
 def started(make_cell: MakeCell, program: Program, **options: Any) -> LiveCell:
-    """Start a cell with `program`. Its domains keep that program, as they would keep its images."""
-    command = COMMAND.format(python=program.python, service=SERVICE)
-    lines = command.replace("command = [", f'command = ["env", "PYTHONPATH={program.path}", ')
-    cell = make_cell(service_lines=lines, **options)
-    use(cell, program)
-    try:
+    cell = created(make_cell, program, **options)
+    with using(cell, program):
         cell.ok("cell", "up")
-    finally:
-        use(cell, CURRENT)
     return cell
 
 
@@ -159,9 +165,8 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     cell = started(make_cell, CURRENT, cell=f"{CELL}\n{limit}")
     cell.put_and_get()
     cell.ok("cell", "down")
-    use(cell, previous)
-    cell.ok("cell", "up")
-    use(cell, CURRENT)
+    with using(cell, previous):
+        cell.ok("cell", "up")
     assert (releases(cell), cell.send(encode_get(b"probe"))[0][-1:]) == ({PREVIOUS_RELEASE}, b"1")
 
     held_back = cell.file.read_text()
@@ -175,9 +180,8 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
 
     # The previous release ends at the mark in its log; and without a log it gets no link.
     stop(cell, "server", 1, signal.SIGINT)  # a server that has left may set its log aside without reading it
-    use(cell, previous)
-    code, _, err = cell.spare("server", "run", "--id", "1")
-    use(cell, CURRENT)
+    with using(cell, previous):
+        code, _, err = cell.spare("server", "run", "--id", "1")
     assert code == ExitCode.OUTDATED, err
     assert f"has protocol version {NEWEST_VERSION}, but this process supports only up to version {FLOOR_VERSION}" in err
     for path in cell.paths.state("server", 1).glob("agreement.db*"):
@@ -196,8 +200,8 @@ def test_pbft_signs_the_same_handovers_as_the_previous_release(make_cell: MakeCe
         start(cell, "server", server, CURRENT)
         cell.wait("a whole cell", cell.is_whole)
     for epoch, program in enumerate((former[FLOOR_VERSION], CURRENT), 1):
-        use(cell, program)
-        cell.ok("keys", "refresh", "s1", "--yes")
+        with using(cell, program):
+            cell.ok("keys", "refresh", "s1", "--yes")
         assert cell.put_and_get(b"key", value := b"%d" % epoch).endswith(value)
         assert cell.json("status")["state"] == "serving"
     assert cell.events("link_shut_out") == []
@@ -233,10 +237,15 @@ def test_a_running_pbft_cell_of_an_older_release_is_refused(make_cell: MakeCell,
 
 
 def test_a_running_cell_below_the_floor_is_refused(make_cell: MakeCell, former: dict[int, Program]) -> None:
-    limit = f"max_protocol_version = {FLOOR_VERSION - 1}\n"
-    cell = started(make_cell, former[FLOOR_VERSION], cell=f"{CELL}\n{limit}")
+    cell = created(make_cell, former[FLOOR_VERSION], cell=CELL)
     text = cell.file.read_text()
-    cell.file.write_text(text.replace(limit, ""))
+    cell.file.write_text(text.replace(CELL, f"{CELL}\nmax_protocol_version = {FLOOR_VERSION - 1}"))
+    try:
+        with using(cell, former[FLOOR_VERSION]):
+            cell.ok("cell", "up")
+    finally:
+        cell.file.write_text(text)
+    cell.wait("its version", lambda: versions(cell) == [FLOOR_VERSION - 1] * 2)
     require_refusal(cell, f"uses protocol version {FLOOR_VERSION - 1}", "remove `max_protocol_version`")
 
 
@@ -252,8 +261,8 @@ def test_a_cell_comes_back_from_the_disks_that_an_older_release_left(
         stop(cell, "server", 0, signal.SIGKILL)
     writers = write(cell, 1500)
     cell.ok("deploy", "--stop", "--yes")
-    cell.file.write_text(cell.file.read_text().replace(former[version].python, CURRENT.python))
-    cell.file.write_text(cell.file.read_text().replace(str(former[version].path), str(CURRENT.path)))
+    text = cell.file.read_text().replace(former[version].python, CURRENT.python)
+    cell.file.write_text(text.replace(str(former[version].path), str(CURRENT.path)))
     cell.ok("cell", "up")
     assert asyncio.run(writers.missing()) == []
     cell.wait("the newest version", lambda: versions(cell) == ALL_NEWEST)
