@@ -73,6 +73,7 @@ class FakeServer:
                 "server": self.number,
                 "cell": "shop",
                 "state": self.state,
+                "takes_commands": self.state in ("serving", "degraded"),
                 "leader": "s0",
                 "is_leader": self.number == 0,
                 "configuration": 1,

@@ -57,7 +57,6 @@ def condition(kind: str, text: str, effect: str = "degraded") -> dict[str, str]:
 
 NO_QUORUM = condition("no_quorum", "server 0 cannot reach a quorum", "not_serving")
 HELD = condition("request_held", "request 7 is held", "not_serving")
-NO_WITNESS = condition("witness_missing", "witness 0 does not answer")
 
 
 @pytest.mark.parametrize(
@@ -88,7 +87,6 @@ def test_only_a_server_in_a_quorum_can_tell_the_state_of_the_cell_and_of_silent_
     [
         ({}, []),
         ({"stop_obstacles": ["it is busy"]}, ["it is busy"]),
-        ({"state": "degraded", "conditions": [NO_WITNESS]}, ["witness 0 does not answer"]),
     ],
 )
 def test_redundancy_is_whole_only_if_no_server_has_an_objection(

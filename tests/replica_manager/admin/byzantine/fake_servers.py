@@ -30,6 +30,7 @@ def report_of(server: int, up: Collection[int] = range(4), count: int = 4, **cha
         "server": server,
         "state": "serving" if len(up) == count else "degraded" if len(up) >= 3 else "not_serving",
         "members": {**members, "clients": ["proxy"]},
+        "release": "9.0",
         "view": 5,
         "leader": "s1",
         "passive": [3],

@@ -74,6 +74,7 @@ class FakeHosts:
         has_quorum = 2 * len(up) > count or not self.config.witness
         return {
             "state": "serving" if len(up) == count else "degraded" if has_quorum else "returning",
+            "release": "1.0",
             "maintenance": [],
             "is_leader": name == "server-0",
             "images": {str(one.id): IMAGE for one in servers},

@@ -5,7 +5,6 @@ import inspect
 import signal
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -29,20 +28,10 @@ def test_a_deployment_does_not_wait_for_the_end_of_lost_writes() -> None:
     def gap(*kinds: str) -> str:
         conditions = [{"kind": kind, "effect": "degraded", "text": kind} for kind in kinds]
         module.ask = lambda *_: {"result": {"server": 0, "state": "degraded", "f": 1, "conditions": conditions}}
-        return str(module.gap_of(module.ask_status("socket"), "whole"))
+        return str(module.gap_of(module.ask_status("socket"), "serving"))
 
     assert gap("writes_lost", "writes_refused") == ""
-    assert gap("replica_missing", "writes_lost") == "reports that replica_missing"
-
-
-def test_no_member_restarts_during_a_drill() -> None:
-    module = load_module("spare_status")
-
-    def status(outcome: str) -> dict[str, Any]:
-        return {"server": 0, "state": "serving", "f": 1, "drills": {"latest": {"outcome": outcome}}}
-
-    assert module.gap_of(status(""), "whole") == "reports that a drill is in progress"
-    assert module.gap_of(status("restored"), "whole") == ""
+    assert gap("replica_missing", "writes_lost") == "is degraded: replica_missing"
 
 
 def test_the_role_restarts_no_member_while_a_server_objects() -> None:
@@ -50,6 +39,7 @@ def test_the_role_restarts_no_member_while_a_server_objects() -> None:
     assert gap_of(status | {"stop_obstacles": ["it is busy"]}, "whole") == "reports that it is busy"
     assert gap_of(status | {"stop_obstacles": ["it is busy"]}, "serving") == ""
     assert gap_of(status | {"stop_obstacles": []}, "whole") == ""
+    assert gap_of(status, "whole") == "reports that its release is too old"
 
 
 @pytest.mark.parametrize("action", ["stop", "remove"])

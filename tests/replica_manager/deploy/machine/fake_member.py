@@ -33,7 +33,7 @@ def serve(behaviour: str, path: str) -> None:
         with listener.accept()[0] as connection, connection.makefile() as lines:
             for request in map(json.loads, lines):
                 assert request["method"] == "status", request
-                response = {"id": request["id"], "result": status(behaviour, next(calls))}
+                response = {"id": request["id"], "result": {"release": "9.0", **status(behaviour, next(calls))}}
                 connection.sendall(f"{json.dumps(response)}\n".encode())
 
 
