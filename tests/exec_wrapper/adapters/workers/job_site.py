@@ -3,12 +3,9 @@
 import json
 import os
 import smtplib
-import sys
 import time
 import uuid
 from datetime import timedelta
-
-sys.path.append("/usr/lib/python3/dist-packages")
 
 from celery import Celery, chain
 from redis import Redis

@@ -65,7 +65,9 @@ class Jobs:
         plain = self.cell.describe()
         host, processes, store = native_redis(Path(plain.run_directory).parent, plain.run_directory)
         (web,) = plain.processes
-        web = replace(web, command=[*web.command[:-1], "job_site:site"], working_directory=HERE)
+        # Like the runners, the site needs Debian's Python for Debian's libraries.
+        gunicorn = ["/usr/bin/python3", "-m", "gunicorn", "--timeout=0", "--preload", "--log-level=critical"]
+        web = replace(web, command=[*gunicorn, "--bind", plain.http_address, "job_site:site"], working_directory=HERE)
         return replace(
             plain,
             environment={**plain.environment, "NOTES": plain.environment["DATA"], "REDIS_URL": f"redis://{host}/0"},
