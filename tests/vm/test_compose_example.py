@@ -2,6 +2,9 @@
 
 import hashlib
 import shutil
+import subprocess
+import sys
+import tarfile
 import tempfile
 import tomllib
 from collections.abc import Iterator
@@ -12,7 +15,6 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from images.apt_sources import proxy_options, sources_for
 from images.catalog import Catalog
 from images.containers.dockerfile import Context
 from images.containers.tools import Tools
@@ -21,7 +23,7 @@ from images.progress import open_progress
 from images.services.schema import Container
 from replica_manager.deploy.machine.cell import config_text
 from replica_manager.deploy.machine.loopback_ports import free_port
-from tests.containers.local_images import TOOLS, Registry, base_layer, registry, write_image
+from tests.containers.local_images import TOOLS, Files, Registry, base_layer, registry, write_image
 from tests.vm.browser import SCREENSHOTS, open_page
 from tests.vm.compose_cell import PASSWORD, spare
 from tests.vm.disturbances import survive_disturbances
@@ -32,6 +34,7 @@ from tests.waiting import BOOT_TIMEOUT_S, until
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS, "buildah"), pytest.mark.timeout(3600)]
 
 EXAMPLE = PROJECT_ROOT / "docs/examples/compose"
+PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 EMULATED = "request_timeout_s = 300\n"
 """Each job imports the application, which takes about half a minute in an emulated machine."""
 NEXT_DOCKERFILE = """\
@@ -47,19 +50,26 @@ def build_dockerfile(directory: Path, base: str, work: Path) -> str:
     return context.build(Tools(work, work / "log", open_progress("shop", 1, lambda _: None)))
 
 
+def python_layers(work: Path) -> tuple[Path, Files]:
+    """Return our own Python, and the example's libraries for a pip that has no network."""
+    with tarfile.open(work / "python.tar", "w") as archive:
+        archive.add(Path(sys.executable).resolve(), "usr/local/bin/python3")
+        archive.add(Path(sys.base_prefix, "lib"), "usr/local/lib")
+    download = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check"]
+    subprocess.run([*download, "--dest", work / "wheels", "-r", EXAMPLE / "app/requirements.txt"], check=True)
+    settings = "[global]\nno-index = true\nfind-links = /wheels\n"
+    return work / "python.tar", {"wheels": work / "wheels", "etc/pip.conf": settings}
+
+
 def example_image(served: Registry) -> str:
-    """Build the example's Dockerfile on a Debian that uses this machine's mirror. The result is cached."""
-    debian = base_layer("apt", "passwd", release="bookworm", is_installed=True)
-    inputs = debian.name + Context(Container(build="app"), EXAMPLE).fingerprint()
+    """Build the example's Dockerfile on a base like the official image of Python. The result is cached."""
+    debian = base_layer("passwd", is_installed=True)
+    inputs = debian.name + sys.version + Context(Container(build="app"), EXAMPLE).fingerprint()
     built = debian.with_name(f"shop-{hashlib.sha256(inputs.encode()).hexdigest()[:12]}")
     if not built.exists():
-        sources = sources_for("bookworm")
-        apt = {str(one.keyring).lstrip("/"): one.keyring for one in sources if one.keyring}
-        apt["etc/apt/sources.list"] = "\n".join(one.as_line() for one in sources)
-        apt["etc/apt/apt.conf.d/proxy"] = "\n".join(proxy_options())
-        apt |= dict.fromkeys(("var/lib/apt/lists/lock", "var/cache/apt/archives/lock"), "")
         with tempfile.TemporaryDirectory(dir=built.parent) as work:
-            base = served.push(write_image(Path(work, "base.tar"), debian, apt), "debian:12")
+            image = write_image(Path(work, "base.tar"), debian, *python_layers(Path(work)), Env=[PATH])
+            base = served.push(image, "python:3.15-slim")
             Path(build_dockerfile(EXAMPLE / "app", base, Path(work)).removeprefix("dir:")).rename(built)
     return f"dir:{built}"
 

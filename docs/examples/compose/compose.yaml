@@ -15,7 +15,7 @@ services:
     ports:
       - "8080:8000"
     healthcheck:
-      test: [CMD, wget, -qO-, "http://localhost:8000/"]
+      test: [CMD, python3, -c, "import urllib.request; urllib.request.urlopen('http://localhost:8000/')"]
 
   worker:
     <<: *shop

@@ -1,10 +1,8 @@
-ARG BASE=debian:bookworm-slim
+ARG BASE=python:3.15-slim
 FROM ${BASE}
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gunicorn python3-flask python3-psycopg2 python3-rq wget \
-    && rm -r /var/lib/apt/lists/* \
-    && useradd --uid 2000 shop
 WORKDIR /app
+COPY requirements.txt .
+RUN python3 -m pip install --no-cache-dir --requirement requirements.txt && useradd --uid 2000 shop
 COPY . .
 VOLUME /data
 EXPOSE 8000
