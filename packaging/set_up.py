@@ -64,8 +64,8 @@ TESTS = (
 )
 UNPACKED = (
     *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),
-    *("python3-django", "python3-asgiref", "python3-sqlparse", "python3-tz", "postfix", "busybox-static"),
-    "nfs-common",
+    *("python3-django", "python3-asgiref", "python3-sqlparse", "python3-tz", "python3-psycopg2"),
+    *("postfix", "busybox-static", "nfs-common"),
 )
 """Clients of PostgreSQL, a mail relay, a static program and the tools of NFS. Installing crowdsec would register the
 machine with an online service, node-pg conflicts with other builds of Node.js, postfix would replace the machine's mail

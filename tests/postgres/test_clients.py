@@ -6,7 +6,6 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 import uuid
 from collections.abc import Iterator
 from decimal import Decimal
@@ -210,7 +209,7 @@ def test_django_migrates_and_serves_its_administration_site(front, tmp_path):
         "DJANGO_SETTINGS_MODULE": "settings",
         "DJANGO_SUPERUSER_PASSWORD": "secret",
     }
-    run_client({**front, **variables}, sys.executable, PROGRAMS / "django_admin.py")
+    run_client({**front, **variables}, "/usr/bin/python3", PROGRAMS / "django_admin.py")
 
 
 def configure_crowdsec(directory: Path, database_port: int, port: int) -> Path:
