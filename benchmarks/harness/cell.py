@@ -213,7 +213,8 @@ def cell_text(plan: MeasuredPlan) -> str:
             "stall_max_ms": plan.stall_start_ms if plan.stall_start_ms > TimeoutsSection().stall_max_ms else None,
         },
         **({"gateway": plan.gateway} if plan.gateway else {}),
-        "recovery": {"interval_s": 0},  # In the Byzantine modes, the time of day could start one in any measurement.
+        # In the Byzantine modes, the time of day could start one in any measurement. The baselines refuse the key.
+        **({"recovery": {"interval_s": 0}} if plan.is_byzantine else {}),
         "updates": {"refresh_updates_max": plan.refresh_updates_max or None},
         "hypervisor": hypervisor_section(plan.driver, images)
         | ({"image_dir": images} if has_image else {})
