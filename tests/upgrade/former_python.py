@@ -6,8 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from filelock import FileLock
-
+from replica_manager.system.locks import locked
 from tests.needs import need
 from tests.upgrade.recordings import RECORDED, VERSIONS
 
@@ -22,7 +21,7 @@ def former_python() -> Path:
     directory = CACHE / hashlib.sha256(locks).hexdigest()[:16]
     python, done = directory / "bin/python", directory / "complete"
     CACHE.mkdir(parents=True, exist_ok=True)
-    with FileLock(CACHE / "lock"):
+    with locked(CACHE / "lock"):
         if not done.exists():
             subprocess.run([INTERPRETER, "-m", "venv", "--clear", "--without-pip", directory], check=True)
             (directory / "locks.txt").write_bytes(locks)
