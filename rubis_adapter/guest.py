@@ -19,7 +19,7 @@ from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import RubisError
 from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, ServiceProcesses
-from rubis_adapter.warm_up_requests import WARM_UP_REQUESTS as WARM_UP_REQUESTS
+from rubis_adapter.warm_up_requests import WARM_UP_REQUESTS
 
 FAILURE_EXIT_CODE: Final = 1
 

@@ -30,8 +30,7 @@ from replica_manager.protocol.control_errors import (
 )
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.health import OF_BACKGROUND_WORK, SERVES, Effect, Kind
-from replica_manager.protocol.status import NO_STATUS, Condition, Domain, Outbox, Store
-from replica_manager.protocol.status import Status as Status
+from replica_manager.protocol.status import NO_STATUS, Condition, Domain, Outbox, Status, Store
 from replica_manager.records.events.wording import without_error_codes
 from replica_manager.records.processes import ProcessRecords, find_supervisor
 from replica_manager.records.replacement import Replacement

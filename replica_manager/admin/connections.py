@@ -25,8 +25,7 @@ from replica_manager.config.key_files import (
     revoked_keys,
 )
 from replica_manager.config.member_addresses import management_addresses
-from replica_manager.config.paths import CellPaths
-from replica_manager.config.paths import key_directory as key_directory
+from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import (

@@ -39,7 +39,6 @@ from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.donor import Spool
 from replica_manager.byzantine.execution import Execution, Outcomes
 from replica_manager.byzantine.feed import Feed
-from replica_manager.byzantine.halting import Standing
 from replica_manager.byzantine.jobs import Jobs
 from replica_manager.byzantine.journal import Journal
 from replica_manager.byzantine.messages import (
@@ -68,6 +67,7 @@ from replica_manager.byzantine.standby import Confirming
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.archiving import UpdateSink
+from replica_manager.protocol.control_results import Standing
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.reasons import UNREQUESTED, WRAPPER_ERROR

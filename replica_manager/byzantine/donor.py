@@ -17,7 +17,6 @@ from agreement.pbft.messages import Request, Summary
 from exec_wrapper.protocol.wire import NextPart, StatePart, TakeState
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.domains import Domains
-from replica_manager.byzantine.halting import Standing
 from replica_manager.byzantine.journal import Position
 from replica_manager.byzantine.messages import (
     FetchState,
@@ -28,6 +27,7 @@ from replica_manager.byzantine.messages import (
     StateWantedFrom,
 )
 from replica_manager.core.execution.power import Power
+from replica_manager.protocol.control_results import Standing
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.state_digest import StateOrderError, StateReader
 

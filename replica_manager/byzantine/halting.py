@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from agreement.pbft.membership import Membership
-from replica_manager.protocol.control_results import Standing as Standing
+from replica_manager.protocol.control_results import Standing
 
 
 def common_slot(standings: Mapping[int, Standing], needed: int) -> int | None:

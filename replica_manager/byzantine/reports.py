@@ -7,10 +7,7 @@ from msgspec import Meta, Struct
 
 from agreement.pbft.membership import CLIENTS_MAX, SERVERS_MAX, Membership, Name, Number, ServerNumber
 from agreement.pbft.messages import ServerSet
-from replica_manager.protocol.control_results import TEXT_LENGTH_MAX as TEXT_LENGTH_MAX
 from replica_manager.protocol.control_results import DomainName, Hex, Text
-from replica_manager.protocol.control_results import Explanation as Explanation
-from replica_manager.protocol.control_results import Offer as Offer
 from replica_manager.protocol.following import StandbyStatus
 from replica_manager.protocol.modes import TPM_MODES, ByzantineMode
 

@@ -19,7 +19,7 @@ from replica_manager.deploy.hosts.front.certificates import Certificates
 from replica_manager.deploy.hosts.front.gateways import gateway_hosts
 from replica_manager.deploy.hosts.front.site_certificate.chain import utc_text
 from replica_manager.deploy.hosts.front.site_certificate.keeper import Keeper, prepare
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 
 _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 

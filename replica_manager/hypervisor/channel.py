@@ -4,7 +4,7 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
-from replica_manager.config.paths import SOCKET_PATH_BYTES_MAX as SOCKET_PATH_BYTES_MAX
+from replica_manager.config.paths import SOCKET_PATH_BYTES_MAX
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
 
 

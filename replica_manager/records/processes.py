@@ -8,7 +8,6 @@ from pathlib import Path
 import msgspec
 
 from replica_manager.config.paths import CellPaths, MemberKind
-from replica_manager.protocol.health import SERVES as SERVES
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.processes import ProcessIdentity, identify, is_alive
 

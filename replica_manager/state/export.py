@@ -20,7 +20,6 @@ from replica_manager.admin.operations import operations_of
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Control
-from replica_manager.protocol.health import SERVES as SERVES
 from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.errors import StateFileDamaged
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter

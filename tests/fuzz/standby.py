@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import astuple, replace
 
-from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked
+from replica_manager.admin.byzantine.verdict import checked
 from replica_manager.protocol import applying
-from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.control_errors import InvalidAnswer, RequestRefused
 from replica_manager.protocol.following import Offer, StandbyStatus, Standing
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.offers import Collector, offer_of

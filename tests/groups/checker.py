@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 
-from exec_wrapper.adapters.http.adapter import member_contexts
+from exec_wrapper.adapters.http.runner import member_contexts
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OUTSIDE_STORE

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exec_wrapper.adapters.http.adapter import member_contexts
+from exec_wrapper.adapters.http.runner import member_contexts
 from exec_wrapper.protocol import groups
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.core.cell.entries import HaltRollOut, OpenClient, Request, VersionRaised

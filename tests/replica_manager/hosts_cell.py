@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.connections import connect, key_directory, members_of
+from replica_manager.admin.connections import connect, members_of
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files
 from replica_manager.config.loader import load
 from replica_manager.config.member_addresses import management_addresses
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.control_errors import ControlUnavailable

@@ -19,9 +19,9 @@ from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, Servic
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import FeedMisuse, MalformedUpdate, ProcessFailed, ServiceFailed
-from rubis_adapter.guest import WARM_UP_REQUESTS
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from rubis_adapter.tiers.tier_process import log_tail
+from rubis_adapter.warm_up_requests import WARM_UP_REQUESTS
 from tests.rubis_adapter.replicas import SERVERS, Replicas, only_on
 from tests.rubis_adapter.running_replica import (
     FIRST_ITEM,

@@ -19,11 +19,11 @@ from rubis_adapter.auction.servlets import PAGES
 from rubis_adapter.client_emulator.interactions import MODIFYING, servlet_name
 from rubis_adapter.databases import open_engine, set_read_only
 from rubis_adapter.errors import FeedMisuse, ServiceFailed
-from rubis_adapter.guest import WARM_UP_REQUESTS
 from rubis_adapter.request_gate import READ_PREFIXES
 from rubis_adapter.schema import categories
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from rubis_adapter.update_manager.manager import UpdateManager
+from rubis_adapter.warm_up_requests import WARM_UP_REQUESTS
 from tests.rubis_adapter.random_requests import walk
 from tests.rubis_adapter.replicas import KINDS, SERVERS, Replicas, only_on
 from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica, get_request, page_request, post_request

@@ -7,8 +7,6 @@ from dataclasses import replace
 from typing import cast
 
 from exec_wrapper.adapters.http.runner import Runner
-from exec_wrapper.adapters.http.runner import Work as Work
-from exec_wrapper.adapters.http.runner import member_contexts as member_contexts
 from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.losses import LossNotices

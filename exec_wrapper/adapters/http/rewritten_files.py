@@ -15,7 +15,7 @@ from exec_wrapper.adapters.errors import WriteRefused
 from exec_wrapper.stores.files.edits import ABSENT, FILE, Edit, decode_update
 from exec_wrapper.stores.files.mappings import is_mapping
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
-from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
+from exec_wrapper.stores.files.tree import SQLITE_MAGIC
 
 Version = tuple[int, int, int] | None
 _LOG_FLAGS = os.O_WRONLY | os.O_APPEND

@@ -18,13 +18,14 @@ from typing import TYPE_CHECKING, cast
 from exec_wrapper.adapters.http.runner import Runner
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.signatures import signature_check
-from exec_wrapper.adapters.sql.engine import Engine, NotInLane
+from exec_wrapper.adapters.sql.engine import Engine
 from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.readers import Detach
 from exec_wrapper.adapters.sql.rebuild import RebuildFailed
 from exec_wrapper.adapters.sql.results import Repeat, failure
 from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.adapters.sql.server import DETACHED_READS_MAX, RUNNING_READS_MAX, read_secret
+from exec_wrapper.adapters.sql.transaction import NotInLane
 from exec_wrapper.protocol import checked_requests as checked
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description

@@ -24,8 +24,7 @@ from exec_wrapper.adapters.sql.readers import Detach, Readers, ReadsSequence
 from exec_wrapper.adapters.sql.rebuild import Rebuild
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.roles import Roles
-from exec_wrapper.adapters.sql.transaction import NotInLane as NotInLane
-from exec_wrapper.adapters.sql.transaction import Transaction, Watch, start_of_last_step
+from exec_wrapper.adapters.sql.transaction import NotInLane, Transaction, Watch, start_of_last_step
 from exec_wrapper.adapters.sql.writers import Writers
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.sql import requests

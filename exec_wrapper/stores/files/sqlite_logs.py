@@ -13,8 +13,7 @@ import sys
 from contextlib import closing
 
 from exec_wrapper.stores.files.edits import FILE, display
-from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, closing_descriptor
-from exec_wrapper.stores.files.tree import SQLITE_MAGIC as SQLITE_MAGIC
+from exec_wrapper.stores.files.tree import INDEX_SUFFIX, SQLITE_MAGIC, WAL_SUFFIX, FileTree, closing_descriptor
 from exec_wrapper.stores.files.written import Writes
 
 _logger = logging.getLogger(__name__)

@@ -17,11 +17,11 @@ from replica_manager.admin.cell_view import ASK_TIMEOUT_S, look_at_servers
 from replica_manager.admin.commands import REQUEST_LIMIT_S, Checkpoint, Confirm, UnknownDomain
 from replica_manager.admin.events.reader import Event, valid_events
 from replica_manager.admin.members import ask_all
-from replica_manager.byzantine.reports import Explanation, Report
+from replica_manager.byzantine.reports import Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import SKIP_ANYWAY, ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Call, Control, Resolution
-from replica_manager.protocol.control_results import Acknowledged
+from replica_manager.protocol.control_results import Acknowledged, Explanation
 from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.protocol.outbox_replies import outbox_result
 from replica_manager.protocol.quota_replies import quota_result

@@ -17,7 +17,7 @@ from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership
 from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure, Request
 from replica_manager.admin.byzantine import verdict
-from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, checked_report, reached, shortened
+from replica_manager.admin.byzantine.verdict import checked, checked_report, reached, shortened
 from replica_manager.admin.cell_view import ASK_TIMEOUT_S, no_server_responds
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.members import ask_all
@@ -25,7 +25,7 @@ from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config import signing_files
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, InvalidAnswer, RequestRefused
 from replica_manager.protocol.control_methods import Call, Control
 from replica_manager.protocol.requests import Outcome
 

@@ -24,15 +24,15 @@ from replica_manager.admin.byzantine.orders import (
     give_unordered,
     polls,
 )
-from replica_manager.admin.byzantine.verdict import InvalidAnswer, confirmed, needed_count, shortened
+from replica_manager.admin.byzantine.verdict import confirmed, needed_count, shortened
 from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.byzantine.messages import Manifest, StateWanted
-from replica_manager.byzantine.reports import Offer
 from replica_manager.byzantine.settings import Application
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, InvalidAnswer, RequestRefused
 from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_results import Offer
 from replica_manager.protocol.state_digest import part_digest
 from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.state_file import StateHead

@@ -18,8 +18,7 @@ from replica_manager.byzantine.configured import other_pcrs
 from replica_manager.byzantine.reports import Members, Report, can_order, plain_text
 from replica_manager.config.byzantine_rules import listed_clients, weights_of
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError
-from replica_manager.protocol.control_errors import InvalidAnswer as InvalidAnswer
+from replica_manager.protocol.control_errors import ControlError, InvalidAnswer
 from replica_manager.protocol.health import SERVES, Condition, Effect, Kind
 from replica_manager.protocol.modes import PASSIVE_SERVER_MODES, TPM_MODES
 from replica_manager.protocol.status import Status

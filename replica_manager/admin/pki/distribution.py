@@ -26,7 +26,7 @@ from replica_manager.config.key_files import (
     revoked_keys,
     stored_revocations,
 )
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.control_methods import Control
@@ -58,7 +58,7 @@ def renew_members(config: Config, *, always: bool = False, now: datetime.datetim
 
     A member is reached only at its address in the cell file, and proves in the handshake that it holds its key.
     """
-    directory = connections.key_directory(config)
+    directory = key_directory(config)
 
     def renew(member: MemberId, client: ControlClient) -> bool:
         return _renew(config.cell.name, directory, member, client, now or utc_now(), always=always)
@@ -78,7 +78,7 @@ def expiry_in_use(config: Config) -> dict[MemberId, str | ControlError]:
 
 def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -> list[Delivery]:
     """Send each member its missing revocations, and then call `act`, which returns whether it has renewed."""
-    directory = connections.key_directory(config)
+    directory = key_directory(config)
     restore_revocations(directory, config.cell.name)
 
     def visit(member: MemberId) -> Delivery:

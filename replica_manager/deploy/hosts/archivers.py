@@ -17,7 +17,8 @@ from replica_manager.deploy.hosts import workstation
 from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.names import HostNames
-from replica_manager.deploy.hosts.playbook import Options, Report, run_archiver_tasks
+from replica_manager.deploy.hosts.playbook import Report, run_archiver_tasks
+from replica_manager.deploy.interface import Options
 from replica_manager.state.backups.restic import KEY_FILES, PASSWORD, keys_directory
 from replica_manager.system.durable_files import make_mark, remove_mark
 

@@ -15,8 +15,7 @@ from replica_manager.config.loader import examine
 from replica_manager.config.member_rules import OWN_ADDRESSES
 from replica_manager.config.schema import CellSection, Config, ServerSection, WitnessSection
 from replica_manager.deploy.errors import DeployError
-from replica_manager.deploy.hosts.names import DATA_DIRECTORY as DATA_DIRECTORY
-from replica_manager.deploy.hosts.names import HostNames
+from replica_manager.deploy.hosts.names import DATA_DIRECTORY, HostNames
 from replica_manager.protocol.addresses import Address, parse_address
 
 PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT = 7700, 7701, 7800

@@ -15,14 +15,13 @@ from replica_manager.admin.byzantine.reconfiguration import (
     try_to_enrol_tpms,
     wait_until_whole,
 )
-from replica_manager.admin.connections import key_directory
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.operations import prepare_stop
 from replica_manager.admin.pki.distribution import distribute
 from replica_manager.admin.pki.former_keys import revoke_former_keys
 from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
-from replica_manager.config.paths import upgrade_record
+from replica_manager.config.paths import key_directory, upgrade_record
 from replica_manager.config.schema import Config
 from replica_manager.deploy.catalog_users import note_user, with_catalog
 from replica_manager.deploy.errors import DeployError, HostsFailed, StillAlive

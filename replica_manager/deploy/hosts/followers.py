@@ -31,7 +31,8 @@ from replica_manager.deploy.hosts.facts import Package, Request
 from replica_manager.deploy.hosts.front.gateways import CREDENTIAL_BYTES_MAX, server_hosts, unit_tasks
 from replica_manager.deploy.hosts.front.installation import Unit
 from replica_manager.deploy.hosts.host_lists import read_hosts, write_hosts
-from replica_manager.deploy.hosts.playbook import Options, Report, run_gateway_tasks
+from replica_manager.deploy.hosts.playbook import Report, run_gateway_tasks
+from replica_manager.deploy.interface import Options
 from replica_manager.records.standby_pair import StandbyError, as_primary, as_standby, other_cell
 
 HOST_FILE = "follower-host"

@@ -21,7 +21,8 @@ from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.host_keys import AUTHORITY_KEY
 from replica_manager.deploy.hosts.layout import host_config
 from replica_manager.deploy.hosts.names import HostNames
-from replica_manager.deploy.hosts.playbook import Options, Report, run_former_host_tasks
+from replica_manager.deploy.hosts.playbook import Report, run_former_host_tasks
+from replica_manager.deploy.interface import Options
 from replica_manager.system.durable_files import make_mark, remove_mark, sync_directory
 
 DIRECTORY = "member-hosts"

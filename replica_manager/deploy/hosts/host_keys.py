@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import Enrolment
 from images.manifest import file_digest
-from replica_manager.admin.connections import key_directory
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files, replace_member_key
 from replica_manager.admin.pki.certificates import key_id_of
 from replica_manager.admin.pki.keys import load_certificate
@@ -25,7 +24,7 @@ from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP, OPERATORS_AUTHORITY, REVOKED, member_files
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import sections_on, title

@@ -19,9 +19,9 @@ from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths,
 from replica_manager.config.schema import Config, ResourcesSection, ServerSection
 from replica_manager.config.signing_files import party_directory
 from replica_manager.deploy.errors import DeployError
-from replica_manager.deploy.hosts.cell_file import DATA_DIRECTORY, sections, sections_on
+from replica_manager.deploy.hosts.cell_file import sections, sections_on
 from replica_manager.deploy.hosts.facts import Request
-from replica_manager.deploy.hosts.names import RUNTIME_DIRECTORY, HostNames
+from replica_manager.deploy.hosts.names import DATA_DIRECTORY, RUNTIME_DIRECTORY, HostNames
 from replica_manager.deploy.hosts.settings import is_fencing
 from replica_manager.deploy.hosts.sharing import host_files
 from replica_manager.deploy.hosts.toml_version import require_toml_1_0

@@ -7,7 +7,8 @@ from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.names import HostNames
-from replica_manager.deploy.hosts.playbook import Options, Report, run_record_tasks
+from replica_manager.deploy.hosts.playbook import Report, run_record_tasks
+from replica_manager.deploy.interface import Options
 from replica_manager.records.standby_pair import records_of, role_file
 
 

@@ -22,7 +22,7 @@ from replica_manager.deploy.hosts.cell_file import Host, sections
 from replica_manager.deploy.hosts.controller import PREPARED, PROGRESS_VARIABLE
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.host_lock import lock_descriptors
-from replica_manager.deploy.interface import Options as Options
+from replica_manager.deploy.interface import Options
 from replica_manager.system.locks import locked
 
 ANSIBLE = Path(__file__).parent / "ansible"

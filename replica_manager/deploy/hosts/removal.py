@@ -27,9 +27,10 @@ from replica_manager.deploy.hosts.host_lists import read_hosts
 from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.layout import host_config, referenced_files, require_deployable
 from replica_manager.deploy.hosts.names import CELL_UNITS, HostNames
-from replica_manager.deploy.hosts.playbook import Options, Report, run_removal
+from replica_manager.deploy.hosts.playbook import Report, run_removal
 from replica_manager.deploy.hosts.sharing import SYSTEMD, claims_of
 from replica_manager.deploy.hosts.workstation import catalog_directory
+from replica_manager.deploy.interface import Options
 from replica_manager.deploy.member_files import MEMBER_ENTRY
 from replica_manager.records.standby_pair import role_file
 from replica_manager.state.backups.restic import KEY_FILES, keys_directory

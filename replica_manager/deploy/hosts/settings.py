@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.config.changes import restart_keys as restart_keys
 from replica_manager.config.schema import Config
 
 _AGREED = ("cell.mode", "cell.f", "cell.witnesses", "service.determinism", "service.clock_start_us")

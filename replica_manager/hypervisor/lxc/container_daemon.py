@@ -18,7 +18,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from replica_manager.hypervisor.channel import SOCKET_PATH_BYTES_MAX, is_listening
+from replica_manager.config.paths import SOCKET_PATH_BYTES_MAX
+from replica_manager.hypervisor.channel import is_listening
 from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainRefused, HypervisorError, HypervisorUnavailable

@@ -12,9 +12,9 @@ from itertools import islice
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.phases import Need
-from replica_manager.proxy.postgresql.session import Session, Shared
+from replica_manager.proxy.postgresql.session import Session
 from replica_manager.proxy.postgresql.steps import Steps
-from replica_manager.proxy.postgresql.transaction import Transaction
+from replica_manager.proxy.postgresql.transaction import Shared, Transaction
 from replica_manager.proxy.postgresql.waiter import NO_CLIENT
 
 

@@ -21,9 +21,10 @@ from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.listener import STOPPING
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
-from replica_manager.proxy.postgresql.session import Session, Shared
+from replica_manager.proxy.postgresql.session import Session
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
 from replica_manager.proxy.postgresql.table_locks import TableLocks
+from replica_manager.proxy.postgresql.transaction import Shared
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 
 _BUFFER_BYTES = 1 << 16

@@ -37,8 +37,7 @@ from replica_manager.proxy.postgresql.route import FindInput, Route
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.syntax import syntax_error
-from replica_manager.proxy.postgresql.transaction import Shared as Shared
-from replica_manager.proxy.postgresql.transaction import Transaction, run_apart
+from replica_manager.proxy.postgresql.transaction import Shared, Transaction, run_apart
 
 _FATAL_CODES = ("08004", "08007", "57P01", "25P04", "22", "28", "3D", "42")
 """Outside a step's output, the last four classes mean that a replica could not restore the session (T6)."""

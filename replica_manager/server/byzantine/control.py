@@ -13,16 +13,22 @@ from msgspec.structs import replace
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import Reconfigure, Request
-from replica_manager.byzantine import reports
-from replica_manager.byzantine.halting import Standing
 from replica_manager.byzantine.messages import Manifest
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import SigningFileError
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
-from replica_manager.protocol.control_results import ClockAccepted, CopiedPoint, Document
+from replica_manager.protocol.control_methods import Control, Handler
+from replica_manager.protocol.control_results import (
+    TEXT_LENGTH_MAX,
+    ClockAccepted,
+    CopiedPoint,
+    Document,
+    Explanation,
+    Offer,
+    Standing,
+)
 from replica_manager.protocol.health import span_text
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import Maintenance
@@ -31,7 +37,6 @@ from replica_manager.protocol.restart_job import RESTART_PAYLOAD
 from replica_manager.protocol.status import Status
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.byzantine.status import LOOK_S, StatusSource
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import log_handlers
 from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
@@ -216,7 +221,7 @@ class Methods:
         found = self._core.first_result(request)
         return None if found is None or found.reply is None else (found.outcome, bytes(found.reply))
 
-    def offer(self, number: int) -> reports.Offer | None:
+    def offer(self, number: int) -> Offer | None:
         """Describe the snapshot for the operator's request `number`; None until it is complete."""
         status = self._core.status()
         if not status.has_state:
@@ -227,7 +232,7 @@ class Methods:
             return None
         domain = min(status.domains, key=lambda row: row.role == "starting").domain
         facts = (manifest.content_digest.hex(), manifest.digest.hex(), manifest.state_format)
-        return reports.Offer(domain, self._server.service[: reports.TEXT_LENGTH_MAX], manifest.sequence + 1, *facts)
+        return Offer(domain, self._server.service[:TEXT_LENGTH_MAX], manifest.sequence + 1, *facts)
 
     async def part(self, number: int, index: int | None = None) -> AsyncIterator[bytes]:
         """Yield the part `index` of that snapshot in pieces; without an index, its encoded manifest."""
@@ -266,12 +271,12 @@ class Methods:
         self._require(self._core.resolve(sequence, skip=action == "skip", accepts_loss=accepts_loss))
         return {"action": action}
 
-    def explain(self, sequence: int) -> reports.Explanation:
+    def explain(self, sequence: int) -> Explanation:
         """Return this server's result of the operation `sequence`."""
         if (found := self._core.explain(sequence)) is None:
             raise RequestRefused("unknown_sequence", f"sequence {sequence} has not been ordered, or is no longer kept")
         place = (found.slot, found.client, found.time_us)
-        return reports.Explanation(*place, found.outcome, found.reply_digest.hex(), found.may_be_answered)
+        return Explanation(*place, found.outcome, found.reply_digest.hex(), found.may_be_answered)
 
     def _require(self, objection: str) -> None:
         """Raise the core's objection to an input, or else carry out its effects."""

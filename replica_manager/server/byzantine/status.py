@@ -12,6 +12,7 @@ from replica_manager.byzantine import reports
 from replica_manager.byzantine.configured import mode_name
 from replica_manager.byzantine.output import CoreStatus, DomainStatus
 from replica_manager.core.health.slow_requests import SlowRequestWatch
+from replica_manager.protocol.control_results import TEXT_LENGTH_MAX
 from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import in_maintenance
@@ -231,7 +232,7 @@ class StatusSource:
             plans_restarts=watch.plans_restarts(active),
             repair=self._repair(status),
             replacements=status.recovery.completed,
-            last_failure=status.recovery.last_failure[: reports.TEXT_LENGTH_MAX],
+            last_failure=status.recovery.last_failure[:TEXT_LENGTH_MAX],
             importing=None if server.state_import is None else server.state_import.report(),
             reads={
                 "answered": status.reads_answered,
@@ -241,7 +242,7 @@ class StatusSource:
             counters=self._counters(status),
         )
         if membership.is_attested:
-            reason = status.plain_reason[: reports.TEXT_LENGTH_MAX]
+            reason = status.plain_reason[:TEXT_LENGTH_MAX]
             facts |= Status.of(plain=self._plain(status), plain_reason=reason, is_attesting=not reason)
         facts = health_report(self.health) | server.maintenance.report() | facts | self.backups.report() | further
         facts |= member_report(server.config, self._own, self._is_up, server.log.storage.counters.write_ms)

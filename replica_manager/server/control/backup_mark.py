@@ -6,10 +6,9 @@ from collections.abc import AsyncIterator, Callable
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import Document
 from replica_manager.protocol.status import NO_STATUS, Status
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.standby_watch import LOOK_S, StandbyWatch
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.storage.standby_source import StandbySource

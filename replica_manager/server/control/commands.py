@@ -12,14 +12,13 @@ from replica_manager.core.cell.transitions.images import domains_to_reject, reje
 from replica_manager.core.cell.transitions.rollout import image_set_objection
 from replica_manager.protocol import control_results
 from replica_manager.protocol.control_errors import SKIP_ANYWAY, RequestRefused
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import Document, Rejection, Started
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.server.clock_monitor import ClockMonitor
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.replica import ReplicaServer
 
 LOOK_S = 0.05

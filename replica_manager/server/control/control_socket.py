@@ -30,9 +30,7 @@ from replica_manager.protocol.control_messages import (
     decode_request,
     encode,
 )
-from replica_manager.protocol.control_methods import Handler as Handler
-from replica_manager.protocol.control_methods import checked_parameters as checked_parameters
-from replica_manager.protocol.control_methods import is_allowed, rule_of
+from replica_manager.protocol.control_methods import Handler, is_allowed, rule_of
 from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, FORBIDDEN, LOCAL, MEMBER, VIA
 from replica_manager.records.audit.chain import COMMAND, COMMAND_REFUSED
 from replica_manager.server.storage.audit_log import AuditLog

@@ -11,14 +11,13 @@ from replica_manager.config.schema import Config
 from replica_manager.core.health.clocks import LOOK_S
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import Digests, Document
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.status import Drills, LinkVersion, SilentServer, Status, Versions
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.backup_mark import BackupMark
 from replica_manager.server.control.commands import ClockExchange, OperatorCommands, refuse_injection
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import log_handlers
 from replica_manager.server.control.evidence import list_disputes, show_dispute
 from replica_manager.server.control.health_http import serve_health

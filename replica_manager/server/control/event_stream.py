@@ -12,8 +12,7 @@ from typing import Any, NamedTuple
 from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import EVENTS_AT_ONCE_MAX as EVENTS_AT_ONCE_MAX
-from replica_manager.protocol.control_methods import Control, Handler
+from replica_manager.protocol.control_methods import EVENTS_AT_ONCE_MAX, Control, Handler
 from replica_manager.protocol.control_results import LogPiece
 from replica_manager.records.events.log import EventLog
 

@@ -9,8 +9,7 @@ from images.errors import ImageError
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name, open_catalog
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
-from replica_manager.server.control.control_socket import Handler
+from replica_manager.protocol.control_methods import Control, Handler
 lazy from images.approval_files import read_files, store_signed
 
 

@@ -26,9 +26,8 @@ from replica_manager.config.key_files import (
     stored_revocations,
 )
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import Certificates, Document, Revocations
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.peers.errors import LinkRefused
 from replica_manager.server.peers.tls import certificate_uri
 from replica_manager.system.certificate_fields import IGNORE_TIME, expiry_in, key_id, start_in

@@ -40,16 +40,10 @@ from replica_manager.protocol.control_messages import (
     Response,
     encode,
 )
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, MEMBER, UNAUTHORIZED, VIEWER
 from replica_manager.records.replacement import Replacement
-from replica_manager.server.control.control_socket import (
-    AccessControl,
-    Caller,
-    ControlSocket,
-    Handler,
-    close_connection,
-)
+from replica_manager.server.control.control_socket import AccessControl, Caller, ControlSocket, close_connection
 from replica_manager.server.control.key_store import KeyStore
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.errors import LinkRefused, TransportError

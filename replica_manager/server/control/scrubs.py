@@ -23,13 +23,12 @@ from exec_wrapper.protocol.wire import (
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.interface import HypervisorError
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.health import Condition, Effect, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.protocol.scrubs import Comparison, Ending, Scrubbing
 from replica_manager.protocol.status import Status
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.domains.suspension import Suspension

@@ -11,11 +11,10 @@ from collections.abc import AsyncIterator, Callable
 from replica_manager.config.schema import Config
 from replica_manager.protocol.applying import STANDBY, Append, Cut, Piece, Progress
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import Document
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
 from replica_manager.records.archive.segment import BATCH_BYTES, ArchiveError, decode_segment, encode_segment
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.standby.journal import Journal
 from replica_manager.server.standby.replicas import Replicas
 

@@ -5,9 +5,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from exec_wrapper.adapters.http.framings import reframe_git
+from exec_wrapper.stores.files.names import is_disposable
 from replica_manager.services.rehearsal.findings import Cause, Difference
 from replica_manager.services.rehearsal.messages import split_reply
-from replica_manager.services.rehearsal.places import BODY, generalize, is_disposable
+from replica_manager.services.rehearsal.places import BODY, generalize
 
 _EPOCH: Final = re.compile(rb"(?<!\d)(\d{10})(?:\d{3}|\d{6}|\d{9}|\.\d+)?(?!\d)")
 _TIME_OF_DAY: Final = re.compile(rb"(?:\d\d:(\d\d):(\d\d)|(?<!\d)\d{8}T?\d\d(\d\d)(\d\d))(?:\.\d+)?")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, NamedTuple
 
-from replica_manager.services.rehearsal.places import is_data
+from exec_wrapper.stores.files.names import is_data
 
 DIAGNOSTIC: Final = "diagnostic"
 """The name of the instance that repeats single requests after restarts."""

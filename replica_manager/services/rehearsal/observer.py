@@ -17,10 +17,11 @@ from typing import Final
 from exec_wrapper.adapters.go.patching import is_patched
 from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, ignores_preloading
 from exec_wrapper.protocol.description import CONTAINER_ROOT, Description
+from exec_wrapper.stores.files.names import is_database
 from exec_wrapper.stores.files.selection import Selection
 from replica_manager.hypervisor.process_tree import read_children
 from replica_manager.services.rehearsal.diagnosis import Observation
-from replica_manager.services.rehearsal.places import inner, is_database
+from replica_manager.services.rehearsal.places import inner
 
 _ACCESS, _MODIFY, _OPEN_EXEC = 0x1, 0x2, 0x1000
 _INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK

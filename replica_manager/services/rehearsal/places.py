@@ -7,12 +7,7 @@ from typing import Final
 
 from exec_wrapper.protocol.description import CONTAINER_ROOT, StoreSpec
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
-from exec_wrapper.stores.files.names import cache_directory as cache_directory
-from exec_wrapper.stores.files.names import is_data as is_data
-from exec_wrapper.stores.files.names import is_database as is_database
-from exec_wrapper.stores.files.names import is_disposable as is_disposable
-from exec_wrapper.stores.files.names import is_log as is_log
-from exec_wrapper.stores.files.names import is_temporary as is_temporary
+from exec_wrapper.stores.files.names import cache_directory, is_database, is_disposable
 from exec_wrapper.stores.files.selection import Selection
 
 BODY, HEAD, HEADER = "reply body", "reply head", "header "

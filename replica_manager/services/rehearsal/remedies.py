@@ -8,6 +8,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
+from exec_wrapper.stores.files.names import cache_directory, is_log, is_temporary
 from images.services.compiler import file_endings, state_directories
 from images.services.schema import ServiceDescription
 from images.services.web_presets import WEB_SECTIONS
@@ -94,12 +95,12 @@ def _more_state(finding: Finding, result: Result, service: ServiceDescription, r
     warned = [warning for warning in result.warnings if warning.cause is Cause.UNLISTED_FILE]
     data = [path for warning in warned for path in warning.unlisted_data]
     read = [path for path in finding.files if finding.instances and not _store_with(path, service)]
-    is_lasting = not all(map(places.is_temporary, finding.unlisted_data))
+    is_lasting = not all(map(is_temporary, finding.unlisted_data))
     wanted = [(data if is_lasting else [], _Rank.STATE), (finding.unlisted_data, _Rank.REPLIES)]
-    wanted.append(([path for path in read if places.cache_directory(path)], _Rank.CACHES))
+    wanted.append(([path for path in read if cache_directory(path)], _Rank.CACHES))
     proposed: list[tuple[str, ...]] = [()]
     for files, rank in wanted:
-        lasting = [PurePosixPath(file) for file in files if not places.is_temporary(file)]
+        lasting = [PurePosixPath(file) for file in files if not is_temporary(file)]
         found = {_state_path(file, service, root) for file in lasting} - {""}
         paths = tuple(sorted(path for path in found if not any(path.startswith(f"{other}/") for other in found)))
         if paths not in proposed:
@@ -161,10 +162,10 @@ def _exclusions(finding: Finding, service: ServiceDescription) -> Iterator[Remed
     is_binary = any(b"\0" in (excerpt.expected or b"") + (excerpt.actual or b"") for excerpt in finding.excerpts)
     # Of a stray change, nothing is known but the name.
     is_vague = finding.cause is Cause.BACKGROUND and subject.endswith("/log")
-    if store and store != subject and places.is_log(subject) and not (is_binary or is_vague):
+    if store and store != subject and is_log(subject) and not (is_binary or is_vague):
         cost = "Each replica has its own log, which is lost when the replica is replaced."
         yield Remedy((Setting(("state_exclude",), (subject,), extends=True),), _Rank.EXCLUDED_LOG, cost)
-    elif store and places.cache_directory(subject):
+    elif store and cache_directory(subject):
         cost = "Each replica has its own cache, which the writes of other replicas do not clear."
         pattern = f"{subject}/*" if subject == store else subject
         yield Remedy((Setting(("state_exclude",), (pattern,), extends=True),), _Rank.CACHES, cost)

@@ -47,6 +47,7 @@ from exec_wrapper.protocol.wire import (
     WARM_UP_FAILED,
 )
 from exec_wrapper.stores.fields import read_fields
+from exec_wrapper.stores.files.names import is_disposable
 from exec_wrapper.stores.service_encoding import split_update
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
@@ -391,7 +392,7 @@ class Rehearsal:
             self._result.service = self.description.name
             self._result.store_writes = dict.fromkeys(places.counted_stores(self.description.stores), 0)
             self._result.disposable_stores = [
-                store.name for store in self.description.stores if places.is_disposable(store.options.get("path", ""))
+                store.name for store in self.description.stores if is_disposable(store.options.get("path", ""))
             ]
             if state is not None:
                 if not state.is_loaded:
@@ -624,7 +625,7 @@ class Rehearsal:
         A difference in a log or a cache is examined only if there is no other, since it says nothing about those.
         """
         stores, request = self.description.stores, self._origins[number][1]
-        essential = [change for change in differences if not places.is_disposable(places.file_of(change.place, stores))]
+        essential = [change for change in differences if not is_disposable(places.file_of(change.place, stores))]
         main = essential or differences
         diagnosis = cause_from_evidence(main, expected.observation, actual.observation)
         if number in self._lives:  # A restart would lose the daemon, so no experiment is possible.

@@ -15,14 +15,14 @@ from hashlib import sha256
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.orders import current_membership
-from replica_manager.admin.byzantine.verdict import InvalidAnswer, needed_count, reached, shortened
+from replica_manager.admin.byzantine.verdict import needed_count, reached, shortened
 from replica_manager.admin.connections import connect_as_peer
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.members import Answers, ask_all, start_thread
 from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Holdings
-from replica_manager.protocol.control_errors import ControlError, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, InvalidAnswer, RequestRefused
 from replica_manager.protocol.control_methods import Call, Control
 from replica_manager.records.archive.segment import BATCH_BYTES, Segment, decode_segment
 from replica_manager.state.backups.directory import BackupError

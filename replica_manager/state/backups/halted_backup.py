@@ -10,10 +10,11 @@ from typing import Any
 from replica_manager.admin.byzantine.orders import POLL_S, ask_servers, current_membership, needed_count
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.cell_view import look_at_servers
-from replica_manager.byzantine.halting import Standing, common_slot, has_converged, liars_needed, vouchers
+from replica_manager.byzantine.halting import common_slot, has_converged, liars_needed, vouchers
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_results import Standing
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.scrubs import groups_text
 from replica_manager.records.processes import Reporter

@@ -7,8 +7,9 @@ from msgspec.structs import replace as replace_fields
 
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import Checkpoint, Commit, Reconfigure
-from replica_manager.byzantine.halting import Standing, common_slot, has_converged, liars_needed, vouchers
+from replica_manager.byzantine.halting import common_slot, has_converged, liars_needed, vouchers
 from replica_manager.byzantine.messages import StateWanted
+from replica_manager.protocol.control_results import Standing
 from tests.agreement.pbft.fake_signer import key_of, membership_of
 from tests.replica_manager.byzantine.best_effort_cell import drop_votes, make_cell
 from tests.replica_manager.byzantine.lockstep import Cell

@@ -7,6 +7,7 @@ from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import Commit, Fetched, Request
 from replica_manager.byzantine import halting
 from replica_manager.byzantine.messages import StateWanted, Update
+from replica_manager.protocol.control_results import Standing
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner
 from tests.simulation.byzantine.cell import Cell
@@ -51,7 +52,7 @@ class Halt:
             server.start()
         cell.passes = None
 
-    def _standings(self) -> dict[int, halting.Standing]:
+    def _standings(self) -> dict[int, Standing]:
         return {one.id: one.core.standing() for one in self._survivors}
 
     def _back_up(self) -> None:
@@ -83,7 +84,7 @@ class Halt:
         calls = cell.clients[CLIENTS[0]].calls
         is_lacking = any(call.outcome is Outcome.ANSWERED and call.payload in later for call in calls)
         cell.note("halted backup that lacks a write" if is_lacking else "halted backup")
-        lie = halting.Standing(membership.epoch, slot, slot, slot, False)
+        lie = Standing(membership.epoch, slot, slot, slot, False)
         for count in range(len(self._lost) + 1) if is_lacking else ():
             standings = self._standings() | {one.id: lie for one in self._lost[:count]}
             claimed = halting.liars_needed(membership, halting.vouchers(membership, standings, slot))

@@ -27,7 +27,8 @@ from replica_manager.deploy.hosts.front.site_certificate import settings
 from replica_manager.deploy.hosts.front.site_certificate.chain import CertificateFailure, Chain, utc_text
 from replica_manager.deploy.hosts.front.site_certificate.haproxy import SERVED_FILE, SOCKET_FILE
 from replica_manager.deploy.hosts.names import HostNames
-from replica_manager.deploy.hosts.playbook import Options, Report, run_certificate_tasks
+from replica_manager.deploy.hosts.playbook import Report, run_certificate_tasks
+from replica_manager.deploy.interface import Options
 from replica_manager.intake.certificate_status import STATUS_FILE, CertificateStatus
 from replica_manager.system.durable_files import replace_file
 

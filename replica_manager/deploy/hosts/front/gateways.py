@@ -38,7 +38,8 @@ from replica_manager.deploy.hosts.front.link_keys import LinkKeys
 from replica_manager.deploy.hosts.host_lists import read_hosts, write_hosts
 from replica_manager.deploy.hosts.layout import host_config
 from replica_manager.deploy.hosts.names import HostNames
-from replica_manager.deploy.hosts.playbook import Options, Report, run_gateway_tasks
+from replica_manager.deploy.hosts.playbook import Report, run_gateway_tasks
+from replica_manager.deploy.interface import Options
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.records.standby_pair import as_primary, as_standby, other_cell
 from replica_manager.services.cell_gateway import configured_gateway

@@ -20,11 +20,10 @@ from collections.abc import AsyncIterator
 
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import Document
 from replica_manager.protocol.drills import DrillOrder
 from replica_manager.protocol.status import Drills
-from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.drills.drill import Drill, require_ready
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.replica import ReplicaServer

@@ -13,6 +13,7 @@ from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import utc_now
 from replica_manager.config.loader import load
 from replica_manager.config.member_addresses import management_addresses
+from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from tests.replica_manager.hosts_cell import S0, S1, W0
 
@@ -33,7 +34,7 @@ def config(tmp_path: Path) -> Config:
     (tmp_path / "keys").mkdir()
     (tmp_path / "spare.toml").write_text(FILE)
     found = load(tmp_path / "spare.toml")
-    ensure_keys(found, connections.key_directory(found))
+    ensure_keys(found, key_directory(found))
     return found
 
 

@@ -21,7 +21,7 @@ from replica_manager.deploy.hosts import deployment, followers
 from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.new_cell import create_cell
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 from replica_manager.protocol.control_methods import is_allowed
 from replica_manager.records.standby_pair import Pair, StandbyError, write_pair
 

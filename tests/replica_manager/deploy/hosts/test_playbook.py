@@ -15,7 +15,8 @@ from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.new_cell import create_cell
 from replica_manager.deploy.hosts.pair_records import deploy_records
-from replica_manager.deploy.hosts.playbook import ANSIBLE, Options, _environment
+from replica_manager.deploy.hosts.playbook import ANSIBLE, _environment
+from replica_manager.deploy.interface import Options
 from replica_manager.records.standby_pair import Pair, deployed_records, write_pair
 from tests.replica_manager.deploy.hosts.fake_hosts import TEXT
 

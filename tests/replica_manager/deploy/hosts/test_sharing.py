@@ -19,8 +19,8 @@ from replica_manager.deploy.hosts import installed
 from replica_manager.deploy.hosts.facts import HostFacts, Package, Request
 from replica_manager.deploy.hosts.layout import layout_of, require_deployable
 from replica_manager.deploy.hosts.names import HostNames
-from replica_manager.deploy.hosts.playbook import Options
 from replica_manager.deploy.hosts.sharing import claims_of, host_files
+from replica_manager.deploy.interface import Options
 from replica_manager.deploy.pairs import check_pair
 from replica_manager.protocol.addresses import Address
 from replica_manager.server import own_name

@@ -26,7 +26,7 @@ from replica_manager.deploy.hosts.front import gateways
 from replica_manager.deploy.hosts.front.certificates import Certificates, HaproxyLines
 from replica_manager.deploy.hosts.front.files import HEALTH_PATH, PEER_KEY, Place, Ports
 from replica_manager.deploy.hosts.front.status import FrontStatus, look_at_front
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from tests.needs import need

@@ -19,7 +19,7 @@ from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.front import gateways, link_keys
 from replica_manager.deploy.hosts.new_cell import create_cell
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 
 CLIENTS = '[byzantine]\nclients = ["gateway-0", "gateway-1"]\n'
 

@@ -21,7 +21,7 @@ from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.front import gateways
 from replica_manager.deploy.hosts.front.installation import site_url
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 from replica_manager.deploy.machine.cell import spare_command
 from replica_manager.deploy.machine.network import namespaces
 from replica_manager.proxy.nfs.listener import marked

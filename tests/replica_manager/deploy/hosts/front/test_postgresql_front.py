@@ -19,7 +19,7 @@ from replica_manager.deploy.hosts.front.certificates import HaproxyLines
 from replica_manager.deploy.hosts.front.files import PEER_KEY, Place, Ports, haproxy_file
 from replica_manager.deploy.hosts.front.gateways import Gateways
 from replica_manager.deploy.hosts.front.installation import Front, site_url
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 from replica_manager.deploy.machine.network import namespaces
 from tests.replica_manager.deploy.hosts.front.sites import FRONT, Lab, config_in, get, init
 from tests.replica_manager.intake.certificates import issue

@@ -33,7 +33,7 @@ from replica_manager.deploy.hosts.front.site_certificate.chain import Certificat
 from replica_manager.deploy.hosts.front.site_certificate.keeper import Keeper, prepare
 from replica_manager.deploy.hosts.front.site_certificate.schedule import renewal_s, retry_delay_s
 from replica_manager.deploy.hosts.front.site_certificate.settings import CertificateSettings
-from replica_manager.deploy.hosts.playbook import Options
+from replica_manager.deploy.interface import Options
 from replica_manager.deploy.machine.network import namespaces
 from replica_manager.intake.certificate_status import GAUGES, STATUS_FILE, CertificateStatus
 from replica_manager.intake.front_door import FrontDoor
