@@ -20,7 +20,8 @@ from replica_manager.core.membership.cell_restart import CellRestart, RebootMoni
 from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.version_upgrade import VersionUpgrade
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.reads.origin import ReadOrigin
 from replica_manager.core.recovery.deletion import DeletionRule

@@ -34,7 +34,8 @@ from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.state_rest import StateRest
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.recovery.repair import Repair
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard

@@ -7,8 +7,7 @@ from exec_wrapper.protocol.wire import StatePart, ToWrapper
 from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
 from replica_manager.core.cell.entries import CellEntry
 from replica_manager.core.execution.power import PowerAction
-from replica_manager.core.named_events import NamedEvent as NamedEvent
-from replica_manager.core.named_events import ReplayedEvent as ReplayedEvent
+from replica_manager.core.named_events import NamedEvent
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import ManagerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink

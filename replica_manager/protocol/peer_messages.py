@@ -9,9 +9,8 @@ import msgspec
 from agreement.identifiers import MemberId
 from agreement.interface import Message as AgreementMessage
 from agreement.progress import Progress, Seen
-from replica_manager.protocol.health import ClockReading as ClockReading
-from replica_manager.protocol.maintenance import Maintenance as Maintenance
-from replica_manager.protocol.member_state import NOT_SYNCED as NOT_SYNCED
+from replica_manager.protocol.health import ClockReading
+from replica_manager.protocol.maintenance import Maintenance
 
 DIGEST_BYTES = 32
 

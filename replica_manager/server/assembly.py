@@ -62,9 +62,10 @@ from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import watch_certificates
-from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.fence_runner import FenceRunner, fence_of
 from replica_manager.server.peers.hello import Hello
+from replica_manager.server.peers.interface import ChannelHandler
 from replica_manager.server.peers.proxy_judge import CellProxies
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport

@@ -23,7 +23,8 @@ from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
-from replica_manager.core.output import CoreOutput, ReplayedEvent
+from replica_manager.core.named_events import ReplayedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.control_results import Digests
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId

@@ -25,7 +25,10 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_methods import Control
-from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport, Maintenance
+from replica_manager.protocol.health import ClockReading
+from replica_manager.protocol.maintenance import Maintenance
+from replica_manager.protocol.member_state import NOT_SYNCED
+from replica_manager.protocol.peer_messages import Links, LogReport
 from replica_manager.protocol.status import Status
 from replica_manager.protocol.version import FLOOR_VERSION
 from replica_manager.records.events.file import EventFile
@@ -40,10 +43,10 @@ from replica_manager.server.ordering.settings import agreement_settings, first_m
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import watch_certificates
-from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.hello import Hello
-from replica_manager.server.peers.interface import PeerEvent, named
+from replica_manager.server.peers.interface import ChannelHandler, PeerEvent, named
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.reloading import Reloader

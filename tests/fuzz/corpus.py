@@ -40,9 +40,9 @@ from exec_wrapper.session import Session
 from replica_manager.core.cell import entries
 from replica_manager.core.cell.entries.images import RejectImage, ReplyDisputed
 from replica_manager.protocol import control_messages, framed_messages
+from replica_manager.protocol.health import ClockReading
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.peer_messages import (
-    ClockReading,
     FetchPart,
     FetchResult,
     FetchUpdates,

@@ -13,7 +13,8 @@ from replica_manager.core.cell.entries import Request
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.fragmentation import Fragmenter, propose
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 

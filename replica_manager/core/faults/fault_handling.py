@@ -24,7 +24,8 @@ from replica_manager.core.faults.resolution import held_data
 from replica_manager.core.faults.role_plan import plan_roles
 from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.faults.state_rest import StateRest
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable
 from replica_manager.core.voting.voter import Contradiction, Voter
 from replica_manager.protocol.identifiers import DomainId, server_of

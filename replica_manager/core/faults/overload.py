@@ -8,7 +8,8 @@ add a boot to the load. The host takes the measurements, so a faulty domain can 
 from collections.abc import Iterable, Mapping
 
 from replica_manager.core.execution.starvation import SLOWDOWN_MIN
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import Overloaded
 

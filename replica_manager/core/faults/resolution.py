@@ -21,7 +21,8 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import Exceeded
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import DomainId, server_of

@@ -50,7 +50,7 @@ from replica_manager.core.components import Components
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.handlers.domains import DomainHandler
-from replica_manager.core.output import ReplayedEvent
+from replica_manager.core.named_events import ReplayedEvent
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import DONOR_ACTIVATED

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from agreement.identifiers import MemberId
 from agreement.interface import Configuration
 from replica_manager.protocol.identifiers import member_name
-from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport
+from replica_manager.protocol.member_state import NOT_SYNCED
+from replica_manager.protocol.peer_messages import LogReport
 
 _RUNBOOK = "see 'Recovery' in docs/operate/runbook.md"
 _CHECK = (

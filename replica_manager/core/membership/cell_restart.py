@@ -40,7 +40,8 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.resolution import held_data
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Returned

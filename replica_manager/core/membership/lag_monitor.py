@@ -16,7 +16,8 @@ from dataclasses import dataclass
 
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.roles import Role
 
 

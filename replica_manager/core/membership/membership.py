@@ -42,7 +42,8 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import REPAIR
 from replica_manager.core.membership.cell_restart import CellRestart, RebootMonitor
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState

@@ -18,7 +18,8 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.stall_clock import StallClock
-from replica_manager.core.output import ClientReply, CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import ClientReply, CoreOutput
 from replica_manager.core.reads.execution import DETACHED, OnOwnVote, ReadExecution
 from replica_manager.core.voting.image_rule import lacks_second_image
 from replica_manager.protocol.identifiers import ClientId, DomainId

@@ -7,7 +7,8 @@ that may lose messages, so it repeats them until they take effect.
 from replica_manager.core.cell.entries import Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role

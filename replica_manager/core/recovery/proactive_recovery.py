@@ -29,7 +29,8 @@ from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.core.cell.transitions.rollout import may_recover
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 

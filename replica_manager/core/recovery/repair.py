@@ -55,7 +55,8 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.output import CoreOutput, FreshBoot, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput, FreshBoot
 from replica_manager.core.recovery.fresh_domain import FreshDomain, FreshNeed
 from replica_manager.core.recovery.learner_watch import LearnerWatch
 from replica_manager.core.transfer.agreed_parts import (

@@ -28,7 +28,8 @@ from replica_manager.core.cell.transitions.absence import resumable
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.update_buffer import Batch, UpdateBuffer
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.fresh_domain import FreshDomain, FreshNeed
 from replica_manager.core.recovery.repair import Booting
 from replica_manager.core.transfer.settings import RepairSettings

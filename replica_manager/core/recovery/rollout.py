@@ -44,7 +44,8 @@ from replica_manager.core.cell.transitions.rollout import plan_of
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.protocol.image_sets import image_set
 from replica_manager.protocol.roles import Role

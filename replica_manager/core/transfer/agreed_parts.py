@@ -14,7 +14,8 @@ See docs/internals/rules.md, L10: stable means enough votes for and few against.
 
 from replica_manager.core.cell.entries import Convicted, encode_entry
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.output import CoreOutput, NamedEvent, PartWanted
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput, PartWanted
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.image_rule import ImageVote

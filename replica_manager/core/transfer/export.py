@@ -16,7 +16,8 @@ from replica_manager.core.cell.entries import PointClosed, RecoveryPoint, encode
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import EXPORT, StatePoint
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.output import CoreOutput, ExportFailed, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput, ExportFailed
 from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,

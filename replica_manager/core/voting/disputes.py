@@ -17,7 +17,8 @@ from typing import Any
 from replica_manager.core.cell.entries import Dissented, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.split_votes import LOST, VOID, is_disputed, update_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult

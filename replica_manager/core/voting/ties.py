@@ -14,7 +14,8 @@ from replica_manager.core.cell.entries.images import ReplyDisputed
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.fragmentation import propose
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.image_rule import ImageVote
 from replica_manager.core.voting.vote_count import Exceeded, Stable
 from replica_manager.core.voting.voter import Voter

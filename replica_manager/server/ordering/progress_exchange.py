@@ -18,8 +18,8 @@ from agreement.identifiers import MemberId
 from agreement.progress import Seen
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.peer_messages import LogReport
-from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
-from replica_manager.server.peers.interface import PeerHandler, PeerTransport
+from replica_manager.server.peers.channel import PeerChannel
+from replica_manager.server.peers.interface import ChannelHandler, PeerHandler, PeerTransport
 from replica_manager.server.storage.clean_stop import OLDER_COPY
 from replica_manager.system.durable_files import replace_file
 

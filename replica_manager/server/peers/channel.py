@@ -10,8 +10,7 @@ from typing import Any
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.codec import PeerCodec
 from replica_manager.server.peers.errors import LinkRefused
-from replica_manager.server.peers.interface import ChannelHandler as ChannelHandler
-from replica_manager.server.peers.interface import PeerHandler, PeerTransport
+from replica_manager.server.peers.interface import ChannelHandler, PeerHandler, PeerTransport
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 

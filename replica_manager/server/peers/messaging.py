@@ -9,13 +9,13 @@ from agreement.identifiers import MemberId
 from agreement.interface import Message
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.health import ClockReading
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.peer_messages import (
-    ClockReading,
     FetchPart,
     FetchResult,
     FetchUpdates,
     Links,
-    Maintenance,
     ManagerMessage,
     Overloaded,
     Part,

@@ -9,8 +9,7 @@ from agreement.interface import is_log_empty, writes_to_undo_departure
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.large_values import NewBuffer
-from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.protocol.member_state import NOT_SYNCED, MemberState
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, OLDER_COPY, LogMarks, label_for
 from replica_manager.server.storage.member_log import (

@@ -18,8 +18,7 @@ from agreement.interface import compacted_through, is_log_empty, log_owner, scan
 from agreement.storage import DeleteRange, Put, StableStorage, Write
 from replica_manager.core.cell.state import CellState
 from replica_manager.protocol.large_values import ValueBuffer, view_of
-from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import NOT_SYNCED
+from replica_manager.protocol.member_state import NOT_SYNCED, MemberState
 from replica_manager.server.storage.clean_stop import EMPTY
 
 _KEY = b"m/cell-state/"

@@ -22,7 +22,8 @@ from replica_manager.server.domains.local_domains import DomainLink, LocalDomain
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
-from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.channel import PeerChannel
+from replica_manager.server.peers.interface import ChannelHandler
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stored_state import LogCompactor

@@ -12,8 +12,7 @@ from itertools import pairwise
 from agreement.changes import Entry
 from replica_manager.core.cell.entries import ClockAccepted, decode_entry
 from replica_manager.core.health.clocks import Instant
-from replica_manager.protocol.health import Kind
-from replica_manager.protocol.peer_messages import ClockReading
+from replica_manager.protocol.health import ClockReading, Kind
 from tests.simulation.cell.checkers import SKEW_US, Model
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.history import History

@@ -28,7 +28,8 @@ from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.version_upgrade import VersionUpgrade
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.fresh_domain import FreshDomain
 from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.transfer.export import Export

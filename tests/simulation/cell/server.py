@@ -21,7 +21,8 @@ from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.clocks import ClockWatch
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.output import CoreOutput, ReplayedEvent
+from replica_manager.core.named_events import ReplayedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.settings import CoreHooks
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import MemoryBuffer

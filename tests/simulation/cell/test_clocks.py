@@ -8,7 +8,7 @@ from agreement.identifiers import MemberId
 from replica_manager.core.cell.entries import CellEntry, ClockAccepted
 from replica_manager.core.health.clocks import ClockWatch, Instant
 from replica_manager.core.manager import ManagerCore
-from replica_manager.protocol.peer_messages import ClockReading
+from replica_manager.protocol.health import ClockReading
 from tests.simulation.cell.canary import Canary, Plant
 from tests.simulation.cell.options import Options, quiet
 from tests.simulation.cell.rules import RuleBroken

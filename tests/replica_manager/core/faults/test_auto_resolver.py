@@ -14,7 +14,8 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.resolution import BATCH_MAX, RETRY_MS_MIN, TURN_MS, AutoResolver, Resolver
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.modes import mode_of

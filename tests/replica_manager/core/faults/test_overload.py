@@ -4,7 +4,8 @@ import pytest
 
 from replica_manager.core.execution.starvation import SLOWDOWN_MIN
 from replica_manager.core.faults.overload import VALID_MS, Overload
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Overloaded
 

@@ -21,11 +21,10 @@ from exec_wrapper.protocol.wire import (
 )
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
-from replica_manager.protocol.health import Condition, Effect, Kind
+from replica_manager.protocol.health import ClockReading, Condition, Effect, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
-from replica_manager.protocol.peer_messages import ClockReading
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.server.byzantine.status import early_warnings, plain_condition, selection_warnings
 from replica_manager.server.control.scrubs import conditions_of

@@ -6,7 +6,8 @@ from agreement.identifiers import MemberId
 from agreement.paxos.configuration import Configuration
 from agreement.progress import Progress
 from replica_manager.core.health.outage import Diagnosis
-from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport
+from replica_manager.protocol.member_state import NOT_SYNCED
+from replica_manager.protocol.peer_messages import LogReport
 from tests.agreement.local_cell import S0, S1, S2, W0, W1
 
 GOOD = LogReport(Progress(1, 9, ()))

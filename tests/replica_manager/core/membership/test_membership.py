@@ -26,7 +26,8 @@ from replica_manager.core.membership.membership import (
     RELAY_AGAIN_MS,
     RESTART_MS,
 )
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Relay, Returned, StatusMessage

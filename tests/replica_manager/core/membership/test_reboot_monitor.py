@@ -15,7 +15,7 @@ from replica_manager.core.membership.cell_restart import (
     REBOOT_AGAIN_MS,
     backoff_ms,
 )
-from replica_manager.core.output import NamedEvent
+from replica_manager.core.named_events import NamedEvent
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role

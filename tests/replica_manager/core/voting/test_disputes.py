@@ -7,7 +7,8 @@ from replica_manager.core.cell.entries import CellEntry, Dissented, decode_entry
 from replica_manager.core.cell.rollouts import RollOut
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
-from replica_manager.core.output import CoreOutput, NamedEvent
+from replica_manager.core.named_events import NamedEvent
+from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.disputes import (
     CASES,
     PROPOSE_AGAIN_MS,

@@ -17,10 +17,10 @@ from agreement.paxos.records import PREFIX, PREFIX_END
 from agreement.paxos.settings import AgreementSettings
 from agreement.paxos.witness import Witness
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
-from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.hello import DEFAULT_HELLO
-from replica_manager.server.peers.interface import PeerHandler
+from replica_manager.server.peers.interface import ChannelHandler, PeerHandler
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import monotonic_ms

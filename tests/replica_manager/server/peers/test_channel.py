@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
-from replica_manager.server.peers.interface import PeerRefused
+from replica_manager.server.peers.interface import ChannelHandler, PeerRefused
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder
 from tests.simulation.fake_peer_transport import FakePeerNetwork
 
