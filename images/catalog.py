@@ -4,11 +4,11 @@ Several processes may share a catalog: an image appears complete, through one re
 Entries whose names start with a dot are working directories and caches.
 """
 
-import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+lazy import shutil
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
 from images.manifest import (

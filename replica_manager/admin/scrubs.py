@@ -5,7 +5,6 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from exec_wrapper.protocol.wire import SCRUB_DAMAGED, SCRUB_FAILED
 from replica_manager.admin.cell_view import CellView, look
 from replica_manager.admin.members import ask_all
 from replica_manager.config.schema import Config
@@ -13,6 +12,7 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.health import span_text
 from replica_manager.protocol.status import Status
+lazy from exec_wrapper.protocol.wire import SCRUB_DAMAGED, SCRUB_FAILED
 lazy from replica_manager.admin.host_recovery import window_of
 
 if TYPE_CHECKING:

@@ -2,6 +2,8 @@
 
 import enum
 
+MODE_FILE = "mode"
+"""In a member's state directory: the mode that the state was created with."""
 NOT_SYNCED = "the log is not synced"
 """A value of `LogReport.loss`: the log exists, but its end may be missing. Do not reword: it is stored and compared."""
 

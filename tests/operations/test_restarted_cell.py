@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from agreement.storage import DeleteRange
+from replica_manager.protocol.member_state import MODE_FILE
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
-from replica_manager.server.storage.member_log import MODE_FILE, open_log
+from replica_manager.server.storage.member_log import open_log
 from tests.operations import copying_service
 from tests.operations.live_cell import REPOSITORY, LiveCell, write
 from tests.operations.repairs import require_refusal_of_empty_disks

@@ -4,7 +4,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.server.storage.member_log import MODE_FILE
+from replica_manager.protocol.member_state import MODE_FILE
 
 
 def require_compatible_mode(config: Config) -> None:

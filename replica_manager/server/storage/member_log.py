@@ -9,7 +9,7 @@ import msgspec
 from agreement.storage import Put, StableStorage, Write
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import AlreadyRuns
-from replica_manager.protocol.member_state import NOT_SYNCED
+from replica_manager.protocol.member_state import MODE_FILE, NOT_SYNCED
 from replica_manager.protocol.version import require_known
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
 from replica_manager.server.storage.stable_log import (
@@ -27,8 +27,6 @@ _VERSION_KEY = b"m/version"
 _VERSION_KEY_END = b"m/version\0"
 _IMPORT_KEY = b"m/imported-state"
 _IMPORT = struct.Struct(">Q32s")
-MODE_FILE: Final = "mode"
-"""A separate file, because releases of protocol version 1 know only this one."""
 SETTINGS_FILE: Final = "agreed-settings"
 
 

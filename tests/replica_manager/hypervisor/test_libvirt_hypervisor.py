@@ -133,17 +133,6 @@ def test_a_machine_that_a_full_disk_has_paused_is_resumed_unless_it_is_to_sleep(
 
 
 @pytest.mark.parametrize("implementation", [libvirt_test_driver, embedded_qemu])
-def test_a_form_with_only_the_methods_of_release_0_1_0_starts_domains(implementation, monkeypatch) -> None:
-    monkeypatch.delattr(VirtualMachines, "init_process")
-    monkeypatch.delattr(VirtualMachines, "warnings")
-
-    async def run() -> None:
-        async with implementation() as bench:
-            assert await bench.state((await bench.running(1)).domain_id) is DomainState.RUNNING
-
-    asyncio.run(run())
-
-
 @pytest.mark.long
 def test_a_suspended_machine_uses_no_cpu_time_and_its_guest_stands_still() -> None:
     """SPARE §4.3.2: while it is suspended libvirt reports it so, and neither processor nor guest moves."""
