@@ -179,7 +179,6 @@ def test_l7_a_skipped_request_that_the_server_has_forgotten_is_not_reported_as_e
     monkeypatch.setattr("replica_manager.core.admission.admission.SKIPPED_KEPT", 1)
     poisoned = PoisonedCell(is_repairing=True)
     poisoned.resolve("skip")
-    poisoned.cell.pass_time(10_000)  # The log is kept until the crashed domains are replaced.
     for core in poisoned.cell.cores:
         core.cell.revival.skipped.clear()  # as after many later skips
     later = SimpleNamespace(sequence=1_000, client=0, number=1)

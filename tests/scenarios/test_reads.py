@@ -7,7 +7,7 @@ import pytest
 
 from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Executed, Failed, Read, ReadDone
-from replica_manager.core.cell.entries import RestartBegun
+from replica_manager.core.cell.entries import RestartBegun, VersionRaised
 from replica_manager.core.faults.watch import READ_OVERDUE, WatchSettings
 from replica_manager.core.manager import REST_MS, SETTLE_MS
 from replica_manager.core.reads import execution, origin
@@ -244,6 +244,7 @@ def test_r1_batches_wait_in_the_order_of_their_positions():
     cell.writer.send(b"get a")
     cell.lead = 1
     cell.reader.send(b"get a")
+    cell.order_entry(VersionRaised(1, 0))  # It only fills a position.
     assert (cell.reader.result, cell.writer.result, cell.counts) == (b"old", None, (1, 0))
 
 

@@ -146,7 +146,7 @@ def test_a_crash_while_settled_requests_are_executed_again_blocks_no_domain(vict
 
 def test_a_server_crash_while_others_execute_again_leaves_no_number_open() -> None:
     """Two of three that could vote on a number were on it."""
-    cell = _restarted_with_slow_passive_domains(2)
+    cell = _restarted_with_slow_passive_domains()
     cell.is_unread = lambda server: server == 1
     cell.is_lost = lambda sender, receiver, _: 1 in (sender, receiver)
     cell.paused.pop(P1, None)

@@ -18,7 +18,9 @@ from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.recovery import resumption
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
+from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.options import quiet
+from tests.simulation.cell.pinned import with_early_start
 from tests.simulation.cell.run import Run
 
 pytestmark = pytest.mark.slow
@@ -30,9 +32,9 @@ WRONG_STATE = "a resumed disk holds the agreed state"
 class Absence(Run):
     """A cell under load, whose servers a test takes away and brings back."""
 
-    def __init__(self, f: int = 1, **changes: Any) -> None:
+    def __init__(self, f: int = 1, plant: Plant | None = None, **changes: Any) -> None:
         usual = replace(quiet(f), is_upgraded=True, requests_per_client=30, backlog=SpoolSettings(memory_entries=4))
-        super().__init__(f, replace(usual, **changes))
+        super().__init__(f, replace(usual, **changes), plant)
         self.disks = self.servers[1].hosted.disks
         self.wait(lambda: self.world.now_us > 3_000_000)
 
@@ -95,7 +97,8 @@ def test_the_servers_of_an_idle_cell_resume_in_turn_after_a_restart(
 
 
 def test_the_repair_that_made_up_for_the_absence_is_cancelled() -> None:
-    run = Absence(requests_per_client=60)
+    """In this schedule, the server is back before the repair times out."""
+    run = Absence(plant=with_early_start, requests_per_client=60)
     survivor = run.servers[0]
     survivor.hosted.on_boot = lambda domain: survivor.slow_down(domain, 2_000)
     run.cut_power()
@@ -145,8 +148,9 @@ def test_a_recovery_during_the_absence_replaces_the_absent_domains_too() -> None
 
 def behind() -> Absence:
     """One disk is an older copy."""
-    run = Absence(requests_per_client=10).cut_power()
-    run.disks[ACTIVE].restore((1, {}))
+    run = Absence(requests_per_client=15)
+    run.wait(lambda: run.servers[0].core.cell.members[1].durable > 10)  # Else the backlog would have every update.
+    run.cut_power().disks[ACTIVE].restore((1, {}))
     return run
 
 
