@@ -33,7 +33,8 @@ def test_the_database_keeps_its_rows_roles_indexes_and_sequences(make_cell, vers
         assert rows_of(db) == facts["rows"]
         assert value(db, "INSERT INTO notes (title) VALUES ('new') RETURNING id") == 51
         assert sqlstate(db, "INSERT INTO notes (title) VALUES (' NOTE 7')") == "23505"
-        assert sqlstate(db, "SELECT pg_postmaster_start_time()") == "0A000"
+        if version < 6:  # Release 0.5.0 creates a database with revision 2.
+            assert sqlstate(db, "SELECT pg_postmaster_start_time()") == "0A000"
         rows = rows_of(db)
         assert "has revision 2" in cell.ok("service", "run", "finish-upgrade")
         assert rows_of(db) == rows
