@@ -20,10 +20,10 @@ ADVICE = "restore these, or name them in the changelog's table of what was remov
 
 
 def upgrade_steps() -> str:
-    """Return the rows of the changelog's tables since the previous release."""
+    """Return the changelog's table of what was removed or changed since the previous release."""
     newer, heading, _ = (ROOT / "CHANGELOG.md").read_text().partition(f"\n## {RELEASE}")
     assert heading
-    return "\n".join(line for line in newer.splitlines() if line.startswith("|"))
+    return newer.partition("\n### Removed or changed\n")[2].partition("\n#")[0]
 
 
 def without_step(gone: set[str], steps: str) -> list[str]:
