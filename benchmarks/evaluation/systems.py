@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.samples import Refresh
@@ -29,8 +29,6 @@ from replica_manager.system.abilities import Ability, lacking
 lazy from replica_manager.deploy.machine.network.bridges import links
 
 # -- the interface ---------------------------------------------------------------------------------------------
-
-ResultT = TypeVar("ResultT")
 
 
 class Bytes(NamedTuple):
@@ -63,7 +61,7 @@ class System(Protocol):
     def addresses(self) -> list[Address]:
         """The addresses to which clients connect."""
 
-    def among_clients(self, action: Callable[[], ResultT]) -> ResultT:
+    def among_clients[ResultT](self, action: Callable[[], ResultT]) -> ResultT:
         """Run `action` in the clients' network namespace. Processes that it starts inherit the namespace."""
 
     def components(self) -> list[Component]:
@@ -194,7 +192,7 @@ class CellSystem:
     def addresses(self) -> list[Address]:
         return self.cell.client_addresses
 
-    def among_clients(self, action: Callable[[], ResultT]) -> ResultT:
+    def among_clients[ResultT](self, action: Callable[[], ResultT]) -> ResultT:
         return self.cell.among_clients(action)
 
     def components(self) -> list[Component]:
@@ -273,7 +271,7 @@ class AloneSystem:
     def addresses(self) -> list[Address]:
         return [self.address]
 
-    def among_clients(self, action: Callable[[], ResultT]) -> ResultT:
+    def among_clients[ResultT](self, action: Callable[[], ResultT]) -> ResultT:
         return namespaces.call_in(self.namespace, action) if self.namespace else action()
 
     def components(self) -> list[Component]:

@@ -9,14 +9,11 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import comb
 from statistics import median
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 RESAMPLES = 2000
 SEED = 1
 CONFIDENCE = 0.95
-ItemT = TypeVar("ItemT")
-KeyT = TypeVar("KeyT")
-LoadT = TypeVar("LoadT")
 
 
 class Interval(NamedTuple):

@@ -9,15 +9,13 @@ import resource
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.harness.statistics import percentile
 
 TIMEOUT_S = 1.0
 """How long requests that are due at the end may wait for a client. A working service needs far less."""
 POLL_S = 0.01
-
-ResultT = TypeVar("ResultT")
 
 
 class Pace:
@@ -84,7 +82,7 @@ class ClosedLoop:
         self._is_measuring = self._is_over = False
         self._sent = self._failed = self._slowest_us = 0
 
-    async def drive(
+    async def drive[ResultT](
         self,
         send: Callable[[], Awaitable[ResultT]],
         is_answered: Callable[[ResultT], bool] = lambda _: True,

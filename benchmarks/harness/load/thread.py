@@ -6,12 +6,10 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.harness.load.results import LoadFailed
 from replica_manager.deploy.machine.network import namespaces
-
-ResultT = TypeVar("ResultT")
 
 CALL_TIMEOUT_S = 120.0
 POLL_S = 0.1
@@ -69,7 +67,7 @@ class LoadThread:
         if self._error is not None or (self._ready.is_set() and not self._thread.is_alive()):
             raise LoadFailed(f"the load stopped unexpectedly: {self._error!r}") from self._error
 
-    def call(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    def call[ResultT](self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine on the load's event loop and return its result.
 
         Raises:
@@ -77,7 +75,7 @@ class LoadThread:
         """
         return self.submit(work).result(CALL_TIMEOUT_S)
 
-    def submit(self, work: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
+    def submit[ResultT](self, work: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
         """Like `call`, without waiting."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
