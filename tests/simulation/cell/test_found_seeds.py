@@ -14,7 +14,7 @@ from replica_manager.core.recovery.repair import Booting
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.storage.stored_state import LogCompactor
 from tests.simulation.cell.hosted import HostedDomains
-from tests.simulation.cell.options import Options, draw_options, draw_pinned_options, draw_without_reads
+from tests.simulation.cell.options import Options, draw_options, draw_without_reads, quiet
 from tests.simulation.cell.pinned import with_early_start, with_empty_batches
 from tests.simulation.cell.run import Run
 from tests.simulation.marks import Mark, reaching
@@ -23,8 +23,16 @@ pytestmark = pytest.mark.long
 
 
 def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_that_prove_it() -> None:
-    """In this seed it needs more of them than a cell that comes to rest is given."""
-    run = Run(70016079, draw_pinned_options(70016079), with_empty_batches)
+    """It needs more of them than a cell that comes to rest is given."""
+
+    class LateRollOut(Run):
+        def _come_to_rest(self) -> None:
+            if not self.history.events["roll_out_began"]:
+                self.servers[0].core.order_roll_out({0: "good-2"}, 7)
+                self.servers[0].touch()
+            super()._come_to_rest()
+
+    run = LateRollOut(1, replace(quiet(1), requests_per_client=5, has_images=True, proving_votes=20))
     situation = Mark(
         Run.go, "if self._is_rolling() and not", "self._is_rolling() and not was_rolling and not self._is_at_rest()"
     )
@@ -95,8 +103,10 @@ def test_l12_a_server_that_has_rejoined_reports_again(monkeypatch: pytest.Monkey
 
 
 def test_a_domain_that_is_destroyed_while_it_boots_sends_no_hello_for_its_successor() -> None:
-    """In this seed s0.g2 boots from its disk again before its first boot would have ended."""
-    run = Run(4893402303, draw_options(4893402303), with_early_start)
+    """s0.g2 boots from its disk again before its first boot would have ended."""
+    run, domain = Run(1, replace(quiet(1), requests_per_client=5)), DomainId("s0.g2")
+    hosted = run.servers[0].hosted
+    hosted._start(domain, hosted.disks[domain], (500_000, 500_001))
     situation = Mark(HostedDomains._link, "return  # It has ended", "domain in self.running")
     with reaching(situation):
         run.go()
