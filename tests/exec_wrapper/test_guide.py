@@ -50,7 +50,9 @@ def test_the_adapter_of_the_page_passes_the_check_of_the_page(words: Path, modul
     (words / "test_word_store.py").write_text(FILES["test_word_store.py"].replace("word_store", module))
     command = "PYTHONPATH=/path/to/spare /path/to/spare/.venv/bin/python -m pytest test_word_store.py"
     assert command in DOCUMENT
-    assert "1 passed" in run(words, sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_word_store.py")
+    # Without a directory of its own, pytest would first delete those of earlier runs, which can take minutes.
+    options = ("-p", "no:cacheprovider", f"--basetemp={words / 'scratch'}")
+    assert "1 passed" in run(words, sys.executable, "-m", "pytest", *options, "test_word_store.py")
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ import ast
 import functools
 import re
 from collections.abc import Iterator
+from typing import get_args
 
 import click
 import msgspec
@@ -14,10 +15,12 @@ from replica_manager.api.app import router
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.root import spare
 from replica_manager.config.decode import describe_type
+from replica_manager.core.cell import state_points
 from replica_manager.protocol.status import Status
 from replica_manager.records.events import catalog
 from replica_manager.records.events.alarms import ALARM_KINDS
 from replica_manager.server.control.metrics import new_registry, render
+from replica_manager.server.peers.interface import PeerEvent, named
 from tests.docs.pages import ROOT, sections
 from tests.replica_manager.server.control.sample_status import STATUS
 
@@ -35,7 +38,7 @@ def vocabulary() -> dict[str, list[str]]:
         "api": _api(),
         "alerts": re.findall(r"alert: (\w+)", (ROOT / "packaging/monitoring/rules.yml").read_text()),
         "units": (path.name for path in (ROOT / "packaging/systemd").iterdir()),
-        "events": texts & catalog.EVENT_KINDS,
+        "events": (texts | _composed_event_kinds()) & catalog.EVENT_KINDS,
         "alarms": ALARM_KINDS,
         "metrics": metric_names(render(new_registry(lambda: Status.parse(STATUS))).decode()),
     }
@@ -53,6 +56,13 @@ def metric_names(scrape: str) -> Iterator[str]:
     for name, labels in re.findall(r"(?m)^(\w+)(\{.*\})? ", scrape):
         yield name
         yield from (f"{name}{{{label}}}" for label in re.findall(r'(\w+)="', labels))
+
+
+def _composed_event_kinds() -> set[str]:
+    """Return the kinds that the code emits without spelling them out."""
+    points = (state_points.RECOVERY, state_points.CHECKPOINT, state_points.EXPORT, state_points.SCRUB)
+    peers = (event(*event.__dataclass_fields__) for event in get_args(PeerEvent))
+    return {f"{kind}_ordered" for kind in points} | {named(event)[0] for event in peers}
 
 
 def _walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
