@@ -56,7 +56,11 @@ def unpack_program(version: int, directory: Path) -> Path:
     metadata = directory / "spare-0.1.0.dist-info" / "METADATA"  # these programs read their version from it
     metadata.parent.mkdir(parents=True, exist_ok=True)
     metadata.write_text("Metadata-Version: 2.1\nName: spare\nVersion: 0.1.0\n")
-    return unpack_recorded(version, "program", directory)
+    unpack_recorded(version, "program", directory)
+    if version == 4:  # Its recording has only Python files, but it reads these two at import. No test runs them.
+        for name in ("order.lua", "undo.lua"):
+            (directory / "exec_wrapper/adapters/stores/redis" / name).touch()
+    return directory
 
 
 def unpack_recorded(version: int, name: str, directory: Path) -> Path:
