@@ -129,7 +129,7 @@ def test_an_unknown_variant_is_answered_with_the_known_ones(tmp_path: Path) -> N
         ('name = "shop"', 'name = "Shop"', "name"),
         ('"exec shop"', '" "', "entry is empty"),
         ('["busybox-static"]', '["busybox static"]', "packages"),
-        ('["busybox-static"]', '["busybox-static"', "line"),
+        ('["busybox-static"]', '["busybox-static"', ":6: not TOML"),
         ("modules = ", 'requirements = "none.txt"\nmodules = ', "'none.txt'"),
         ("modules = ", '[[file]]\npath = "/etc/x"\n[other]\nmodules = ', "other"),
     ],
@@ -138,7 +138,7 @@ def test_a_mistake_is_named(tmp_path: Path, old: str, new: str, named: str) -> N
     """In one sentence that begins with the file's name."""
     assert old in MINIMAL
 
-    with pytest.raises(RecipeInvalid, match=r"^shop\.toml: ") as caught:
+    with pytest.raises(RecipeInvalid, match=r"^shop\.toml:(\d+:)? ") as caught:
         define_image("shop", None, _write(tmp_path, MINIMAL.replace(old, new)))
     assert named in str(caught.value)
     assert caught.value.hint
