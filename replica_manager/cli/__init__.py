@@ -18,10 +18,12 @@ def main() -> NoReturn:
     from replica_manager.cli.root import spare
     from replica_manager.cli.streams import prepare_streams, start_heartbeat
     from replica_manager.system.host_authorities import trust_host_authorities
+    from replica_manager.system.path_checks import make_path_checks_strict
     from replica_manager.system.signals import reset_inherited
 
     reset_inherited()
     trust_host_authorities()
+    make_path_checks_strict()
     prepare_streams()
     try:
         start_heartbeat()

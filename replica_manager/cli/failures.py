@@ -127,7 +127,7 @@ def system_failure(error: BaseException) -> tuple[str, str] | None:
         return "a path or an argument is not valid UTF-8", "rename the file or directory, such as that of the cell file"
     if isinstance(error, MemoryError):
         return "out of memory", ""
-    if isinstance(error, RuntimeError) and str(error).startswith(("Symlink loop", "can't start new thread")):
+    if isinstance(error, RuntimeError) and str(error).startswith("can't start new thread"):
         return str(error), ""
     if isinstance(error, subprocess.SubprocessError):
         return str(error), ""
