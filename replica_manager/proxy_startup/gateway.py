@@ -2,10 +2,12 @@
 
 import contextlib
 import ctypes
-import encodings.idna  # noqa: F401 - `ssl` imports it late, when the process may no longer be able to read its code
+import encodings.idna
+import encodings.punycode  # noqa: F401 - codecs load late, when the process may no longer be able to read its code
 import functools
 import os
 import pwd
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -26,6 +28,8 @@ from replica_manager.proxy_startup.options import GatewayOptions, Tell
 from replica_manager.services.site import open_gateway
 
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
+_NEEDED_LATER = ("tomllib", "replica_manager.config", "replica_manager.intake")
+"""These read a changed cell file or certificate, and import parts of their code lazily."""
 
 
 @contextlib.contextmanager
@@ -61,6 +65,7 @@ def started_gateway(
 def _confine(account: pwd.struct_passwd | None, tell: Tell, reread: Sequence[Path]) -> None:
     """Give up root in all threads. Keep other processes of the same user, and core dumps, away from the secrets."""
     if account is not None and account.pw_uid != 0:
+        _finish_imports()
         try:
             os.setgroups(os.getgrouplist(account.pw_name, account.pw_gid))
             os.setgid(account.pw_gid)
@@ -72,3 +77,10 @@ def _confine(account: pwd.struct_passwd | None, tell: Tell, reread: Sequence[Pat
         if unreadable := [str(path) for path in reread if not os.access(path, os.R_OK)]:
             tell(f"gateway: restart it after a change to {' or '.join(unreadable)}, which that user cannot read")
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
+
+
+def _finish_imports() -> None:
+    """Resolve the lazy imports now: Python or SPARE may be installed where only root can read them."""
+    for module in [module for name, module in sys.modules.copy().items() if name.startswith(_NEEDED_LATER)]:
+        for name in list(vars(module)):
+            getattr(module, name)
