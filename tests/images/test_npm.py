@@ -5,6 +5,8 @@ import hashlib
 import io
 import json
 import socket
+import ssl
+import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
@@ -47,6 +49,31 @@ def test_a_package_is_unpacked_at_its_place(registry: Path) -> None:
     assert fetch_packages(lock_of(publish(registry)), "/srv") == (
         OverlayFile("/srv/node_modules/@scope/tool/bin/run", b"code", 0o755),
     )
+
+
+@pytest.mark.needs("openssl")
+def test_a_mirror_may_have_a_home_made_authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    new = ["openssl", "req", "-x509", "-noenc", "-newkey", "ed25519"]  # The authority gets no key usage.
+    of_site = ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1"]
+    for name, more in (("ca", []), ("site", of_site)):
+        own = ["-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.crt"]
+        subprocess.run([*new, *own, *more], cwd=tmp_path, check=True, capture_output=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "site.crt", tmp_path / "site.key")
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        monkeypatch.setenv("NPM_CONFIG_REGISTRY", f"https://127.0.0.1:{server.server_port}/")
+        monkeypatch.setattr("time.sleep", lambda _: None)
+        lock = lock_of(publish(tmp_path))
+        try:
+            monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+            assert [file.content for file in fetch_packages(lock, "/srv")] == [b"code"]
+            monkeypatch.delenv("SSL_CERT_FILE")
+            with pytest.raises(BuildFailed, match="CERTIFICATE_VERIFY_FAILED"):
+                fetch_packages(lock, "/srv")
+        finally:
+            server.shutdown()
 
 
 def test_a_download_outlasts_a_failed_name_lookup(registry: Path, monkeypatch: pytest.MonkeyPatch) -> None:
