@@ -28,6 +28,14 @@ def require_supported(image: Image) -> None:
         )
 
 
+def may_keep_stale_data(image: Image) -> bool:
+    """Return whether the image wraps a service that a recovery may leave with old data in its memory.
+
+    Its next write then erases newer data on all replicas. That was so until images began to record their release.
+    """
+    return image.manifest.has_generic_adapter and not _RELEASE.search(image.cmdline)
+
+
 def _is_too_old(image: Image) -> bool:
     if found := _RELEASE.search(image.cmdline):
         return (int(found[1]), int(found[2])) < OLDEST

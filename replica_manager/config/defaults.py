@@ -24,6 +24,7 @@ from replica_manager.protocol.modes import mode_of
 from replica_manager.system.directories import shared_directory
 lazy from images.catalog import Catalog
 lazy from images.errors import ImageError
+lazy from images.releases import may_keep_stale_data
 
 MIB = 1024 * 1024
 LOOPBACK_PUBLIC_PORT = 7100
@@ -40,6 +41,7 @@ TPM_CHECKPOINT_SLOTS: Final = 10
 _TIMEOUT: Final = ("service", "request_timeout_s")
 _LIMIT: Final = ("timeouts", "execution_limit_ms")
 _UNANSWERED: Final = ("timeouts", "unanswered_ms")
+_INTERVAL: Final = ("recovery", "interval_s")
 
 
 def complete(config: Config, path: Path) -> Config:
@@ -260,7 +262,12 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
 
     Images are looked up in this machine's catalog. If none is found, the ordinary defaults apply.
     """
-    manifests = _manifests(complete(config, path))
+    completed = complete(config, path)
+    manifests = _manifests(completed)
+    if not report.is_given(_INTERVAL) and (image := _unfit_for_recoveries(completed, manifests)):
+        config = replace(config, recovery=replace(config.recovery, interval_s=0))
+        message = f"no recoveries are scheduled, because one could erase data in {image}, an image of 0.5.0"
+        report.warning(_INTERVAL, message, "set this key once you have rolled out a rebuilt image; until then, write 0")
     request_s = max((manifest.request_timeout_s or 0 for manifest in manifests), default=0)
     command_s = max((manifest.command_timeout_s or 0 for manifest in manifests), default=0)
     config = with_service_timeouts(config, request_s, command_s, report)
@@ -292,6 +299,16 @@ def _manifests(config: Config) -> list[Manifest]:
         with suppress(ImageError, OSError, ValueError):  # the image is on another host, or its boot reports the error
             found.append(catalog.resolve(name, is_fault_injection_allowed=True))
     return [image.manifest for image in found]
+
+
+def _unfit_for_recoveries(config: Config, manifests: list[Manifest]) -> str:
+    """Return the id of an image that the cell may be running, and that must get no recovery unasked; or "".
+
+    Every build of a name counts, because a cell keeps its image until a roll-out, whichever one its file selects.
+    """
+    names = {manifest.name for manifest in manifests if manifest.has_generic_adapter}
+    images = Catalog(Path(config.hypervisor.image_dir)).list() if names else ()
+    return next((image.image_id for image in images if image.name in names and may_keep_stale_data(image)), "")
 
 
 def with_service_timeouts(config: Config, image_timeout_s: int, command_timeout_s: int, report: Report) -> Config:

@@ -1,5 +1,6 @@
 """A release boots its own images and those of the previous release, and refuses older ones before it changes a cell."""
 
+import shutil
 import struct
 import tarfile
 from pathlib import Path
@@ -11,7 +12,7 @@ from images.catalog import Catalog, Image
 from images.errors import ImageTooOld
 from images.releases import require_supported
 from replica_manager.cli.root import spare
-from replica_manager.config.loader import load
+from replica_manager.config.loader import examine, load
 from replica_manager.deploy.hosts import workstation
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.disk_images import require_supported_disks
@@ -117,3 +118,24 @@ def test_hosts_that_run_an_old_image_are_not_upgraded_unless_their_state_is_repl
         workstation.gather(hosts.survey(), catalog.directory)
     supplies = workstation.gather(hosts.survey(discard_state=True), catalog.directory)
     assert set(supplies.chosen_images.values()) == {previous.image_id}
+
+
+def test_a_wrapped_service_of_0_5_0_gets_no_recovery_unasked(catalog):
+    def interval_s(text: str = "") -> int:
+        file.write_text(FILE.format("kv") + text)
+        return load(file).recovery.interval_s
+
+    file = catalog.directory.with_name("spare.toml")
+    former = with_wrapper(catalog, "checked_requests.py", adapter="generic", age_s=100)
+    assert interval_s() == 0
+    assert any(former.image_id in finding.message for finding in examine(file)[1].findings)
+    assert interval_s("[recovery]\ninterval_s = 3600\n") == 3600
+    with_wrapper(catalog, "", adapter="generic", cmdline="spare.release=0.6.0")
+    assert interval_s() == 0  # The rebuilt image may not have been rolled out.
+    shutil.rmtree(former.directory)
+    put_image(catalog, "other", adapter="generic")
+    assert interval_s() == 86_400
+
+
+def test_an_adapter_of_0_5_0_gets_daily_recoveries(catalog, previous):
+    assert load(cell_file(catalog, previous)).recovery.interval_s == 86_400
