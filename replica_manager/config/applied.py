@@ -47,4 +47,8 @@ def _file_of(paths: CellPaths, kind: MemberKind, member: int) -> Path:
 
 
 def _write(file: Path, config: Config) -> None:
-    replace_file(file, msgspec.json.encode(config, enc_hook=str))
+    settings = msgspec.to_builtins(config, enc_hook=str)
+    if not config.hypervisor.mixed_processors:
+        # Release 0.5.0 takes a cell whose settings have an unknown key for a stopped one, and cannot downgrade it.
+        del settings["hypervisor"]["mixed_processors"]
+    replace_file(file, msgspec.json.encode(settings))

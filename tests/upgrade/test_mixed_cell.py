@@ -165,6 +165,10 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     previous, limit = former[FLOOR_VERSION], f"max_protocol_version = {FLOOR_VERSION}\n"
     cell = started(make_cell, CURRENT, cell=f"{CELL}\n{limit}")
     cell.put_and_get()
+    with using(cell, previous):
+        cell.ok("deploy", "--yes")
+    assert (releases(cell), cell.send(encode_get(b"probe"))[0][-1:]) == ({PREVIOUS_RELEASE}, b"1")
+    cell.ok("deploy", "--yes")
     cell.ok("cell", "down")
     with using(cell, previous):
         cell.ok("cell", "up")
