@@ -67,6 +67,13 @@ def test_the_code_runs_on_its_own_python_and_has_the_version_of_the_package(pack
     }
 
 
+def test_the_command_ignores_the_home_of_another_python(root: Path) -> None:
+    script = (root / "usr/bin/spare").read_text().replace("/usr/lib/spare/current", str((root / PYTHON).parents[1]))
+    assert output("sh", "-c", script, "spare", "--version", PYTHONHOME="/usr", PYTHONDONTWRITEBYTECODE="1") == (
+        f"spare {CURRENT}\n"
+    )
+
+
 def test_no_file_names_a_place_on_the_machine_that_built_it(root: Path) -> None:
     places = {sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix), str(BUILD.parents[1])}
     search = ["grep", "-rlF", *(f"--regexp={place}/" for place in places - {"/usr", "/usr/local"}), root]
