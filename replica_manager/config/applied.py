@@ -10,6 +10,7 @@ import msgspec
 
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
+from replica_manager.protocol.version import NEWEST_VERSION
 from replica_manager.system.durable_files import replace_file
 
 APPLIED_VARIABLE = "SPARE_APPLIED_SETTINGS"
@@ -47,8 +48,10 @@ def _file_of(paths: CellPaths, kind: MemberKind, member: int) -> Path:
 
 
 def _write(file: Path, config: Config) -> None:
+    """Write the settings so that release 0.5.0 can read them at a downgrade. It refuses newer keys and versions."""
     settings = msgspec.to_builtins(config, enc_hook=str)
     if not config.hypervisor.mixed_processors:
-        # Release 0.5.0 takes a cell whose settings have an unknown key for a stopped one, and cannot downgrade it.
         del settings["hypervisor"]["mixed_processors"]
+    if config.cell.is_byzantine and config.cell.max_protocol_version == NEWEST_VERSION:  # It has no effect there.
+        del settings["cell"]["speak_at_most"]
     replace_file(file, msgspec.json.encode(settings))

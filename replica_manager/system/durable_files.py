@@ -63,8 +63,9 @@ def replace_file(path: Path, content: bytes, mode: int = PRIVATE, *, owner: tupl
             file.write(content)
             file.flush()
             if owner is not None:
-                with suppress(PermissionError):
-                    os.fchown(file.fileno(), *owner)
+                with suppress(PermissionError):  # A member of the group may keep that, though not the user.
+                    os.fchown(file.fileno(), -1, owner[1])
+                    os.fchown(file.fileno(), owner[0], -1)
             if mode != PRIVATE:
                 os.fchmod(file.fileno(), mode)
             os.fsync(file.fileno())

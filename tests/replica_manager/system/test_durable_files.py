@@ -2,6 +2,8 @@
 
 import os
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -23,6 +25,20 @@ def test_a_rewritten_file_keeps_its_mode_and_owner(tmp_path: Path) -> None:
     rewrite_file(file, b"new")
     assert (file.read_bytes(), stat.S_IMODE(file.stat().st_mode)) == (b"new", 0o664)
     assert file.stat().st_uid == (os.geteuid() or 1234)
+
+
+@pytest.mark.needs("root")
+def test_a_colleague_who_rewrites_a_file_leaves_it_to_their_group(tmp_path: Path) -> None:
+    replace_file(file := tmp_path / "spare.toml", b"former", 0o660, owner=(1234, 1234))
+    tmp_path.chmod(0o777)
+    script = f"""
+import os, pathlib
+from replica_manager.system.durable_files import rewrite_file
+os.chdir({str(tmp_path)!r}); os.setgroups([1234]); os.setgid(4321); os.setuid(4321)
+rewrite_file(pathlib.Path("spare.toml"), b"new")
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
+    assert (file.read_bytes(), file.stat().st_gid) == (b"new", 1234)
 
 
 def test_a_file_that_cannot_be_replaced_stays_and_nothing_else_does(tmp_path: Path) -> None:
