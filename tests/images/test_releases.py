@@ -14,6 +14,7 @@ from images.releases import require_supported
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import examine, load
 from replica_manager.deploy.hosts import workstation
+from replica_manager.deploy.machine import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.disk_images import require_supported_disks
 from replica_manager.server.domains.disks import DomainStorage
@@ -83,14 +84,25 @@ def test_an_old_image_is_listed_but_not_deployed_or_booted(catalog, old):
         DomainSpecs(load(file), 0).make(DomainId("s0.g1"), 0, "", reuse_disk=False)
 
 
-def test_a_server_leaves_the_disks_of_an_old_image_alone(catalog, old, previous):
-    file, base = cell_file(catalog, previous), bytes(old.disk)
-    disk = DomainStorage(load(file), 1).directories[0] / "s1.g1.qcow2"
+def put_disk(file: Path, image: Image) -> None:
+    disk, base = DomainStorage(load(file), 1).directories[0] / "s1.g1.qcow2", bytes(image.disk)
     disk.parent.mkdir(parents=True)
     disk.write_bytes(struct.pack(">4sIQI", b"QFI\xfb", 3, 20, len(base)) + base)
+
+
+def test_a_server_leaves_the_disks_of_an_old_image_alone(catalog, old, previous):
+    put_disk(file := cell_file(catalog, previous), old)
     with pytest.raises(ImageTooOld):
         require_supported_disks(load(file), 1)
     require_supported_disks(load(file), 0)
+
+
+def test_no_member_is_stopped_in_a_cell_whose_disks_it_would_then_refuse(catalog, old, previous, monkeypatch):
+    put_disk(file := cell_file(catalog, previous), old)
+    monkeypatch.setattr(apply, "has_running_member", lambda _config: True)
+    applied = CliRunner().invoke(spare, ["cell", "apply", "--restart", "--yes", "-c", str(file)])
+    assert applied.exit_code != 0
+    assert REFUSAL in " ".join(applied.output.split())
 
 
 def test_no_roll_out_begins_or_ends_at_an_old_image(catalog, old, previous):

@@ -266,6 +266,10 @@ def test_a_running_cell_below_the_floor_is_refused(make_cell: MakeCell, former: 
         cell.file.write_text(text)
     cell.wait("its version", lambda: versions(cell) == [FLOOR_VERSION - 1] * 2)
     require_refusal(cell, f"uses protocol version {FLOOR_VERSION - 1}", "remove `max_protocol_version`")
+    stop(cell, "server", 1)
+    code, _, err = cell.spare("server", "join", "1", "--wait", "20")
+    assert (code != 0, f"uses protocol version {FLOOR_VERSION - 1}" in err) == (True, True), err
+    assert not cell.record("server 1").is_alive
 
 
 @pytest.mark.parametrize("version", VERSIONS)

@@ -40,6 +40,7 @@ from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.status import Status
 from replica_manager.records.home import require_present
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
+from replica_manager.server.domains.disk_images import require_supported_disks
 from replica_manager.state.presence import record_presence
 from replica_manager.state.standby.roles import require_durable_pair, require_may_start
 from replica_manager.system.processes import send, wait_for
@@ -112,9 +113,11 @@ def require_applicable(config: Config) -> None:
 
 
 def require_joinable(config: Config) -> None:
-    """Refuse a running cell that members of this release cannot join. Raises `ControlError`."""
+    """Refuse a running cell that members of this release cannot join. Raises `ControlError` and `ImageTooOld`."""
     if not has_running_member(config):
         return
+    for server in config.server:
+        require_supported_disks(config, server.id)
     answers = in_parallel(members_of(config), lambda member: ask_status(config, member), 2 * ASK_TIMEOUT_S)
     statuses = {member: answer for member, answer in answers.items() if isinstance(answer, Status)}
     require_upgradable(statuses, lambda: config.cell.is_byzantine and has_unsigned_keys(key_directory(config)))

@@ -8,11 +8,12 @@ from replica_manager.admin.byzantine.orders import polls
 from replica_manager.admin.cell_view import CellView, ask_status, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.maintenance import LEAVE_S, is_confirmed_to_serve, wait_until_left
 from replica_manager.config.applied import store_applied_by
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.deploy.machine.apply import require_applicable
+from replica_manager.deploy.machine.apply import require_applicable, require_joinable
 from replica_manager.deploy.machine.directories import claim, require_own, require_unmoved
 from replica_manager.deploy.machine.lock import at_work
 from replica_manager.deploy.machine.member_process import member_command, start_member
@@ -112,6 +113,8 @@ def _started(config: Config, server: int, network: CellNetwork, report: Reporter
     if record is None or not record.is_alive:
         require_unmoved(config)
         require_applicable(config)
+        if not fault_model(config.cell).liars_max:  # A server that lies about its release must not keep another out.
+            require_joinable(config)
         store_applied_by(config, "server", server)
         publish = next(section.publish for section in config.server if section.id == server)
         command = member_command("server", server, config.path)
