@@ -33,6 +33,7 @@ from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.standby.journal import Journal
 from replica_manager.system.host_load import load_timeout
 lazy from exec_wrapper.protocol.nfs.payloads import is_refused_change
+lazy from exec_wrapper.protocol.sql.signing import is_refused_write
 
 BATCH_UPDATES, BATCH_BYTES = 1000, 4 * 1024 * 1024
 UPDATE_OVERHEAD_BYTES = 12
@@ -176,6 +177,9 @@ class Replicas:
         if is_refused_change(asked.payload, answer.reply):
             options = "give it the primary's --front-key and --revision, or create the standby again"
             raise ReplicaFailed(f"it refuses the primary's NFS request {asked.sequence}; {options}")
+        if is_refused_write(asked.payload, answer.reply):
+            options = "give it the primary's front_key, or create the standby again"
+            raise ReplicaFailed(f"it refuses the primary's SQL request {asked.sequence}; {options}")
 
     async def _sync(self, replica: Replica, through: int) -> None:
         is_strict = self._config.service.determinism == "strict"
