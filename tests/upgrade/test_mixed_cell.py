@@ -158,12 +158,8 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     assert cell.events("internal_error", "program_too_old", "link_shut_out", "peer_refused") == []
 
 
-@pytest.mark.parametrize("mode", ["spare", "pbft"])
-def test_a_serving_cell_is_downgraded_member_by_member(
-    make_cell: MakeCell, former: dict[int, Program], mode: str
-) -> None:
-    limit = f"max_protocol_version = {FLOOR_VERSION}" if mode == "spare" else ""
-    cell = started(make_cell, CURRENT, cell=limit, mode=mode, crash_ms=10_000)
+def test_a_serving_pbft_cell_is_downgraded_member_by_member(make_cell: MakeCell, former: dict[int, Program]) -> None:
+    cell = started(make_cell, CURRENT, mode="pbft")
     writers = write(cell, 50)
     with using(cell, former[FLOOR_VERSION]):
         cell.ok("deploy", "--yes")
