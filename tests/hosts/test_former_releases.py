@@ -41,7 +41,9 @@ def test_a_cell_of_an_older_release_is_refused_until_it_is_stopped(bed: Bed, pac
     cell.desk.run(f"dpkg --install {shared}")
     assert f"with release {PREVIOUS_RELEASE} first" in cell.spare(f"deploy --package {shared}", code=1)
     assert cell.processes() == processes
-    assert {host.run("dpkg-query --show --showformat='${Version}' spare") for host in cell.hosts} == {"0.4.0"}
+    assert {host.run("dpkg-query --show --showformat='${Version}' spare-replication") for host in cell.hosts} == {
+        "0.4.0"
+    }
     cell.spare("deploy --stop --yes")
     cell.spare(f"deploy --package {shared}")
     assert cell.digest() == digest
