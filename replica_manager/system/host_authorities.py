@@ -4,12 +4,22 @@ A Python that brings its own OpenSSL looks for them below the place where it was
 """
 
 import os
+lazy import ssl
 
-_PLACES = {"SSL_CERT_FILE": "/etc/ssl/certs/ca-certificates.crt", "SSL_CERT_DIR": "/etc/ssl/certs"}
+_DIRECTORY = "/etc/ssl/certs"
+_BUNDLE = f"{_DIRECTORY}/ca-certificates.crt"
 
 
 def trust_host_authorities() -> None:
-    """Set OpenSSL's variables to the host's store, unless the user has set them."""
-    for variable, place in _PLACES.items():
-        if os.path.exists(place):
-            os.environ.setdefault(variable, place)
+    """Set `SSL_CERT_FILE` to the host's bundle, unless the user has set it.
+
+    `SSL_CERT_DIR` stays unset. The operator's commands would inherit it, and Debian 12's curl then ignores the file.
+    """
+    if os.path.exists(_BUNDLE):
+        os.environ.setdefault("SSL_CERT_FILE", _BUNDLE)
+
+
+def add_host_directory(context: ssl.SSLContext) -> None:
+    """Make `context` also trust the host's directory of authorities, unless the user has named another."""
+    if "SSL_CERT_DIR" not in os.environ:
+        context.load_verify_locations(capath=_DIRECTORY)

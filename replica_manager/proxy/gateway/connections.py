@@ -10,6 +10,7 @@ from typing import Any
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.gateway.guards import Refused, is_elsewhere
 from replica_manager.proxy.gateway.own_networks import own_networks
+from replica_manager.system.host_authorities import add_host_directory
 
 ADDRESSES_MAX = 4
 """How many addresses of one name are tried."""
@@ -25,6 +26,7 @@ def tls_context(authorities: str | None) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if authorities is None:
         context.load_default_certs()
+        add_host_directory(context)
     else:
         context.load_verify_locations(cadata=authorities)
     return context
