@@ -267,7 +267,7 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
     if not report.is_given(_INTERVAL) and (image := _unfit_for_recoveries(completed, manifests)):
         config = replace(config, recovery=replace(config.recovery, interval_s=0))
         message = f"no recoveries are scheduled, because one could erase data in {image}, an image of 0.5.0"
-        report.warning(_INTERVAL, message, "set this key once you have rolled out a rebuilt image; until then, write 0")
+        report.warning(_INTERVAL, message, "set this key once the cell runs a rebuilt image; until then, write 0")
     request_s = max((manifest.request_timeout_s or 0 for manifest in manifests), default=0)
     command_s = max((manifest.command_timeout_s or 0 for manifest in manifests), default=0)
     config = with_service_timeouts(config, request_s, command_s, report)
@@ -304,11 +304,11 @@ def _manifests(config: Config) -> list[Manifest]:
 def _unfit_for_recoveries(config: Config, manifests: list[Manifest]) -> str:
     """Return the id of an image that the cell may be running, and that must get no recovery unasked; or "".
 
-    Every build of a name counts, because a cell keeps its image until a roll-out, whichever one its file selects.
+    The whole catalog counts, because a cell runs the image of its last roll-out, whichever name its file has.
     """
-    names = {manifest.name for manifest in manifests if manifest.has_generic_adapter}
-    images = Catalog(Path(config.hypervisor.image_dir)).list() if names else ()
-    return next((image.image_id for image in images if image.name in names and may_keep_stale_data(image)), "")
+    is_wrapped = any(manifest.has_generic_adapter for manifest in manifests)
+    images = Catalog(Path(config.hypervisor.image_dir)).list() if is_wrapped else ()
+    return next((image.image_id for image in images if may_keep_stale_data(image)), "")
 
 
 def with_service_timeouts(config: Config, image_timeout_s: int, command_timeout_s: int, report: Report) -> Config:

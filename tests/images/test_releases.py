@@ -145,9 +145,11 @@ def test_a_wrapped_service_of_0_5_0_gets_no_recovery_unasked(catalog):
     with_wrapper(catalog, "", adapter="generic", cmdline="spare.release=0.6.0")
     assert interval_s() == 0  # The rebuilt image may not have been rolled out.
     shutil.rmtree(former.directory)
-    put_image(catalog, "other", adapter="generic")
     assert interval_s() == 86_400
+    put_image(catalog, "other", adapter="generic")
+    assert interval_s() == 0  # `spare image roll --image other` leaves the file as it is.
 
 
 def test_an_adapter_of_0_5_0_gets_daily_recoveries(catalog, previous):
+    put_image(catalog, "other", adapter="generic")
     assert load(cell_file(catalog, previous)).recovery.interval_s == 86_400
