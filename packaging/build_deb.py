@@ -88,6 +88,7 @@ def build(version: str, output: Path) -> Path:
         bundled = _bundled()
         for name, content in interpreter.files():
             tree.write(f"{ENVIRONMENT}/{name}", content, 0o755 if name == interpreter.PROGRAM else 0o644)
+        tree.link(f"{ENVIRONMENT}/{interpreter.ISOLATED}", f"{ENVIRONMENT}/{interpreter.PROGRAM}")
         _add_wheel(tree, version, Path(directory))
         tree.write(f"{ENVIRONMENT}/version", f"{debian_version}\n")  # `spare deploy` compares the releases of cells
         _add_libraries(tree, bundled)

@@ -11,6 +11,11 @@ from build_commands import run
 
 STANDARD_LIBRARY = f"lib/python{sysconfig.get_python_version()}"
 PROGRAM = "bin/python3"
+ISOLATED = "python3"
+"""A link to `PROGRAM`. Under this name, Python has a fixed module path, and so have the Pythons that it starts.
+
+`PYTHONPATH` may name the libraries of another Python. It cannot be unset, because the operator's commands inherit it.
+"""
 _PREFIX = Path(sys.base_prefix).resolve()
 _SOURCE = Path(sysconfig.get_path("stdlib")).resolve()
 _UNUSED = (
@@ -44,6 +49,8 @@ def files() -> Iterator[tuple[str, bytes]]:
     for name, path in sources.items():
         yield name, without_prefix(path.read_bytes())
     yield "pyvenv.cfg", b"include-system-site-packages = false\n"  # also hides the packages in a user's home
+    module_path = (STANDARD_LIBRARY, f"{STANDARD_LIBRARY}/lib-dynload", f"{STANDARD_LIBRARY}/site-packages")
+    yield f"{ISOLATED}._pth", "".join(f"{directory}\n" for directory in module_path).encode()
 
 
 def licence() -> str:

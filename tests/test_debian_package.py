@@ -67,11 +67,19 @@ def test_the_code_runs_on_its_own_python_and_has_the_version_of_the_package(pack
     }
 
 
-def test_the_command_ignores_the_home_of_another_python(root: Path) -> None:
+def test_the_command_ignores_the_libraries_of_another_python(root: Path, tmp_path: Path) -> None:
+    for module in ("encodings", "re", "click", "replica_manager"):
+        (tmp_path / f"{module}.py").write_text("raise SystemExit('for another Python')")
     script = (root / "usr/bin/spare").read_text().replace("/usr/lib/spare/current", str((root / PYTHON).parents[1]))
-    assert output("sh", "-c", script, "spare", "--version", PYTHONHOME="/usr", PYTHONDONTWRITEBYTECODE="1") == (
-        f"spare {CURRENT}\n"
-    )
+    variables = {"PYTHONHOME": "/usr", "PYTHONPATH": str(tmp_path), "PYTHONDONTWRITEBYTECODE": "1"}
+    assert output("sh", "-c", script, "spare", "--version", **variables) == f"spare {CURRENT}\n"
+
+
+def test_children_inherit_pythonpath_and_the_own_python_ignores_it_there_too(root: Path) -> None:
+    child = "import libvirt, ssl, os, sys; print(os.environ['PYTHONPATH'], '/other' in sys.path, sys.base_prefix)"
+    program = f"import subprocess, sys; subprocess.run([sys.executable, '-Bc', {child!r}], check=True)"
+    release = (root / PYTHON).parents[1]
+    assert output(release / "python3", "-Bc", program, PYTHONPATH="/other") == f"/other False {release}\n"
 
 
 def test_no_file_names_a_place_on_the_machine_that_built_it(root: Path) -> None:
