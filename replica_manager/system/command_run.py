@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import signal
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import BinaryIO
 
 from replica_manager.system.system_calls import memfd_create
@@ -24,14 +26,7 @@ async def run_command(words: Sequence[str], environment: Mapping[str, str], stdi
     """
     try:
         with _file_of(stdin) as file:
-            process = await asyncio.create_subprocess_exec(
-                *words,
-                stdin=file,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.STDOUT,
-                env={**os.environ, **environment},
-                start_new_session=True,
-            )
+            process = await _start(words, {**os.environ, **environment}, file)
     except (OSError, ValueError) as error:
         return f"{words[0]} cannot be run: {error}"
     try:
@@ -53,6 +48,24 @@ async def run_command(words: Sequence[str], environment: Mapping[str, str], stdi
         return ""
     how = f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
     return f"{words[0]} {how}" + (f": {output}" if output else "")
+
+
+async def _start(words: Sequence[str], environment: Mapping[str, str], stdin: BinaryIO) -> asyncio.subprocess.Process:
+    """Like `execvp`, leave a script without a `#!` line to the shell. The event loops do not."""
+    start = partial(
+        asyncio.create_subprocess_exec,
+        stdin=stdin,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env=environment,
+        start_new_session=True,
+    )
+    try:
+        return await start(*words)
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    return await start("/bin/sh", "-c", 'exec "$@"', "sh", *words)
 
 
 def _file_of(content: bytes) -> BinaryIO:
