@@ -80,6 +80,7 @@ class NfsPart(Part):
 
     def __init__(self, settings: NfsSettings, context: Context) -> None:
         self._log, port = context.log, settings.listening.getsockname()[1]
+        self._refuse_locks = refuse_locks  # Loads it now: a gateway that has given up root may be unable to.
         self._file = file = None if settings.memory is None else MemoryFile(settings.memory, port, context.log)
         clients = None if file is None else Clients(file.identity, file.memory, file.save)
         relay = Relay(
@@ -112,7 +113,7 @@ class NfsPart(Part):
 
     async def work(self) -> None:
         if self._portmapper is not None:
-            await refuse_locks(self._portmapper, lambda: self._log("nfs-lock", _LOCK_REFUSED))
+            await self._refuse_locks(self._portmapper, lambda: self._log("nfs-lock", _LOCK_REFUSED))
 
     def on_rolled_back(self) -> None:
         self._listener.relay.clients.forget_replies()

@@ -31,3 +31,25 @@ print(eval(sys.argv[1]))
 )
 def test_it_works_without_further_imports(work, shown):
     assert shown in subprocess.check_output([sys.executable, "-c", CONFINED, work], text=True)
+
+
+WITH_NFS = """
+import asyncio, socket, sys
+from unittest.mock import MagicMock
+from replica_manager.proxy.nfs.part import NfsPart, NfsSettings
+
+async def main():
+    listening, portmapper = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
+    settings = NfsSettings(listening, bytes(32), (), False, None, False, portmapper)
+    part = NfsPart(settings, MagicMock(request_bytes_max=1 << 20, connections_max=8))
+    sys.meta_path.clear()
+    working = asyncio.create_task(part.work())
+    await asyncio.sleep(0)
+    assert not working.done(), working.exception()
+
+asyncio.run(main())
+"""
+
+
+def test_it_refuses_nfs_locks_without_further_imports():
+    subprocess.run([sys.executable, "-c", WITH_NFS], check=True)
