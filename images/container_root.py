@@ -163,11 +163,15 @@ def _shift_owners(root: Path, first_user: int) -> None:
 def _walk(root: Path) -> Iterator[tuple[str, os.stat_result]]:
     """Yield the relative path and the status of `root` and of everything below it, in a fixed order."""
     yield ".", root.lstat()
-    for directory, directories, files in os.walk(root):
+    for directory, directories, files in os.walk(root, onerror=_raise):
         directories.sort()
         for name in sorted((*directories, *files)):
             path = os.path.join(directory, name)
             yield os.path.relpath(path, root), os.lstat(path)
+
+
+def _raise(error: OSError) -> None:
+    raise error
 
 
 def _run(*command: str) -> None:

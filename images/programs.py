@@ -129,7 +129,11 @@ def program_digest(directory: Path) -> str:
     digest, count = sha256(), 0
     for path in sorted(directory.rglob("*")):
         name = path.relative_to(directory)
-        if _LEFT_OUT in name.parts or (path.is_dir() and not path.is_symlink()):
+        if _LEFT_OUT in name.parts:
+            continue
+        if path.is_dir() and not path.is_symlink():
+            if not os.access(path, os.R_OK):  # `rglob` skips it, but a program could still open its files.
+                raise ImageRefused(f"The directory {path} cannot be read.")
             continue
         count += 1
         if count > FILES_MAX:

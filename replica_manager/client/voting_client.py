@@ -372,12 +372,14 @@ class VotingClient:
         if not all(map(self._epochs.restore, self._credentials.trust)):
             hint = "copy the file `handovers` again from the key directory of the operator's machine"
             raise signing_files.SigningFileError("a handover in the key directory is not certified", hint)
-        if self._memory is None or not self._memory.exists():
+        if self._memory is None:
             return
         try:
             handovers = msgspec.msgpack.decode(self._memory.read_bytes(), type=list[AnyHandover])
             if not all(map(self._epochs.restore, handovers[self.membership.epoch :])):
                 raise ValueError("a handover is not certified")
+        except FileNotFoundError, NotADirectoryError:
+            pass
         except (OSError, ValueError, *_DECODE_ERRORS) as error:
             hint = "delete it; the client then begins at the epoch of its key directory"
             raise signing_files.SigningFileError(f"{self._memory.resolve()} cannot be used: {error}", hint) from error

@@ -23,6 +23,7 @@ from agreement.pbft.messages import AnyHandover, Handover, SignedHandover
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
+from replica_manager.system.path_checks import complete_glob
 
 SECRET_BYTES = 32
 _COPY_HINT = "copy it from the key directory of the operator's machine, or from a backup"
@@ -151,8 +152,7 @@ def read_secrets(directory: Path, name: str) -> list[bytes]:
     """
     own = party_directory(directory, name)
     try:
-        files = sorted(own / entry for entry in os.listdir(own) if entry.endswith(".key")) if own.exists() else []
-        secrets = {file: file.read_bytes() for file in files}
+        secrets = {file: file.read_bytes() for file in complete_glob(own, "*.key")}
     except OSError as error:
         raise SigningFileError(f"{error.filename} cannot be read: {error.strerror}") from error
     for file, secret in secrets.items():

@@ -15,6 +15,7 @@ from replica_manager.config.paths import image_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.home import original_of, recorded_home
+from replica_manager.system.path_checks import complete_glob
 
 DIRECTORY = ".cells"
 """It has a link to the file of each cell."""
@@ -51,7 +52,7 @@ def other_users(config: Config) -> Iterator[Config]:
     """
     catalog, home = image_directory(config), recorded_home(config)
     others = [original] if (original := original_of(config)) else []
-    for link in sorted((catalog / DIRECTORY).glob("*")):
+    for link in complete_glob(catalog / DIRECTORY, "*"):
         file = link.readlink()
         is_own = file == config.path or (home is not None and file == Path(home.file))
         if is_own or link != _link(config, file):  # The second means that the catalog itself is a copy.

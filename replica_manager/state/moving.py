@@ -39,6 +39,7 @@ from replica_manager.services.errors import InstanceFailed, ServiceError
 from replica_manager.services.instance import Instance
 from replica_manager.services.wrapper_client import WrapperClient
 from replica_manager.state.loading import require_loads
+from replica_manager.system.path_checks import raise_unless_absent
 from replica_manager.system.required_mounts import require_mounted
 
 DEFAULT_MIGRATION: Final = "migrate"
@@ -425,7 +426,7 @@ def _tail(text: str) -> str:
 
 def _sync_tree(root: Path) -> None:
     """Sync a directory tree to disk, because the operator may delete the cell as soon as the dump is reported."""
-    for directory, _, names in os.walk(root):
+    for directory, _, names in os.walk(root, onerror=raise_unless_absent):
         for path in (Path(directory), *(Path(directory, name) for name in names)):
             if not path.is_symlink():
                 descriptor = os.open(path, os.O_RDONLY)

@@ -71,6 +71,14 @@ def test_an_invalid_image_is_refused_and_leaves_nothing(catalog: Path, tmp_path:
     assert list(catalog.iterdir()) == []
 
 
+def test_a_directory_that_cannot_be_listed_is_not_left_out_of_the_digest(monkeypatch, tmp_path: Path) -> None:
+    locked = program(tmp_path / "a", main="1") / "locked"
+    locked.mkdir()
+    monkeypatch.setattr(os, "access", lambda path, _mode: path != locked)  # root may read everything
+    with pytest.raises(ImageRefused, match="locked cannot be read"):
+        program_digest(tmp_path / "a")
+
+
 def test_an_image_that_is_not_there_is_named(catalog: Path) -> None:
     (catalog / ".adding-shop-0123456789ab-7").mkdir()
     (catalog / "shop-short").mkdir()

@@ -25,6 +25,7 @@ from replica_manager.config.key_files import (
 from replica_manager.config.member_addresses import management_addresses, member_hosts
 from replica_manager.config.paths import SERVED_MARK, CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.system.path_checks import complete_glob
 
 
 def ensure_authorities(config: Config, directory: Path) -> bool:
@@ -100,8 +101,8 @@ def host_files(directory: Path, member: MemberId) -> list[Path]:
     own = member_files(directory, member)
     has_membership = any((directory / name).exists() for name in (MEMBERSHIP, HANDOVERS))
     of_server = directory / (MEMBERSHIP if has_membership else "authority.key")
-    further = [*([of_server] if member.is_server else []), *sorted(directory.glob(f"{REVOKED}/*.pem"))]
-    further += [*directory.glob(HANDOVERS), *sorted(directory.glob(f"{REVOKED}/*.before-*"))]
+    further = [*([of_server] if member.is_server else []), *complete_glob(directory, f"{REVOKED}/*.pem")]
+    further += [*complete_glob(directory, HANDOVERS), *complete_glob(directory, f"{REVOKED}/*.before-*")]
     return [own.authority, directory / OPERATORS_AUTHORITY, own.key, own.certificate, *further]
 
 

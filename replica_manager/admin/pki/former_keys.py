@@ -14,6 +14,7 @@ from replica_manager.admin.pki.keys import load_certificate, load_key, write_pri
 from replica_manager.config.key_files import member_files, member_name
 from replica_manager.config.schema import Config
 from replica_manager.system.durable_files import remove_mark
+from replica_manager.system.path_checks import complete_glob
 
 DIRECTORY = "to-revoke"
 """In the key directory: an empty file `MEMBER,KEY` for each such key."""
@@ -35,7 +36,7 @@ def note_present_keys(config: Config, directory: Path) -> None:
 def revoke_former_keys(directory: Path, cell: str) -> bool:
     """Revoke the noted keys that were replaced. Return whether there were any. Raises `KeysError`."""
     has_revoked = False
-    for mark in sorted(directory.glob(f"{DIRECTORY}/[sw]*,*")):
+    for mark in complete_glob(directory, f"{DIRECTORY}/[sw]*,*"):
         name, _, key = mark.name.partition(",")
         present = directory / f"{name}.crt"
         if present.exists() and key_id_of(load_certificate(present)) != key:  # Or else the command was interrupted.

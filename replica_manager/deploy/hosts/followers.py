@@ -34,6 +34,7 @@ from replica_manager.deploy.hosts.host_lists import read_hosts, write_hosts
 from replica_manager.deploy.hosts.playbook import Report, run_gateway_tasks
 from replica_manager.deploy.interface import Options
 from replica_manager.records.standby_pair import StandbyError, as_primary, as_standby, other_cell
+from replica_manager.system.path_checks import complete_glob
 
 HOST_FILE = "follower-host"
 """In the standby's key directory: the SSH destination of the host that may have the follower's keys."""
@@ -63,7 +64,8 @@ def follower_files(primary: Config, standby: Config) -> dict[str, bytes]:
         paths = _key_files(config, may_sign=config is standby)
         own = {str(path.relative_to(keys)): path.read_bytes() for path in paths}
         own[DEFAULT_OPERATOR] = follower_file(keys, standby.cell.name).read_bytes()
-        own |= {f"{REVOKED}/{file.name}": b"" for file in keys.glob(f"{REVOKED}/[!.]*")}  # only the names are read
+        revocations = complete_glob(keys / REVOKED, "[!.]*")
+        own |= {f"{REVOKED}/{file.name}": b"" for file in revocations}  # only the names are read
         files |= {f"{role}/keys/{name}": content for name, content in own.items()}
         files[f"{role}/spare.toml"] = str(read_text(config.path)).encode()
     return files

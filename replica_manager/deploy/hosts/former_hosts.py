@@ -24,6 +24,7 @@ from replica_manager.deploy.hosts.names import HostNames
 from replica_manager.deploy.hosts.playbook import Report, run_former_host_tasks
 from replica_manager.deploy.interface import Options
 from replica_manager.system.durable_files import make_mark, remove_mark, sync_directory
+from replica_manager.system.path_checks import complete_glob
 
 DIRECTORY = "member-hosts"
 """In the workstation's key directory: an empty file `MEMBER,DESTINATION` for each host with a member's keys."""
@@ -44,7 +45,7 @@ def clear_former_hosts(config: Config, text: str, options: Options, report: Repo
     """
     remember_hosts(config)
     present, is_clear = {member: Host.of(section) for member, section in sections(config).items()}, True
-    for mark in sorted(key_directory(config).glob(f"{DIRECTORY}/[sw][0-9]*,*")):
+    for mark in complete_glob(key_directory(config), f"{DIRECTORY}/[sw][0-9]*,*"):
         name, _, destination = mark.name.partition(",")
         member, host = (MemberId.server if name[0] == "s" else MemberId.witness)(int(name[1:])), Host.parse(destination)
         if present.get(member) == host:

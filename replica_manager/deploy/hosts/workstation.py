@@ -28,6 +28,7 @@ from replica_manager.deploy.hosts.layout import import_file, referenced_files
 from replica_manager.hypervisor.boot_image import runs_command, supported_image
 from replica_manager.services.site import open_site
 from replica_manager.system.directories import data_directory
+from replica_manager.system.path_checks import complete_glob
 from replica_manager.system.release import DISTRIBUTION
 
 _AR_MAGIC, _AR_HEADER_BYTES = b"!<arch>\n", 60
@@ -93,7 +94,7 @@ def gather(survey: Survey, catalog: Path) -> Supplies:
         _require_supported_domains(survey, catalog)
     config, there = survey.config, Path(survey.config.hypervisor.image_dir)
     entries = sorted(catalog.glob("[a-z]*-*")) if catalog.is_dir() else []
-    approvals = sorted((catalog / APPROVALS).glob(f"[!.]*{SUFFIX}")) if config.approval.public_key else []
+    approvals = complete_glob(catalog / APPROVALS, f"[!.]*{SUFFIX}") if config.approval.public_key else []
     chosen = {server.id: _choose_image(survey, catalog, server.id, server.image) for server in config.server}
     with_second = [server for server in config.server if server.second_image]
     second = {server.id: _choose_image(survey, catalog, server.id, server.second_image) for server in with_second}

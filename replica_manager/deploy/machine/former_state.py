@@ -159,8 +159,8 @@ def _is_disk(name: str) -> bool:
 
 def require_none_returning(config: Config, *, except_time: str = "") -> None:
     """Raise `ProcessError` if `put_back` was interrupted. Any other change of the state would split the kept one."""
-    for mark in glob.glob(f"{_RETURNING}.{FORMER_CELL}-*", root_dir=config.cell.state_dir):
-        if (time := mark.rpartition("-")[2]) != except_time:
+    for mark in Path(config.cell.state_dir).glob(f"{_RETURNING}.{FORMER_CELL}-*"):
+        if (time := mark.name.rpartition("-")[2]) != except_time:
             message = f"the state of {time} is only partly back, because a command was interrupted"
             raise ProcessError(message, f"repeat `spare disks put-back {time}` first")
 

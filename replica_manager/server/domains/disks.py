@@ -135,7 +135,7 @@ class DomainStorage:
             for directory in self.directories
             for place in (directory, *directory.parents)
             if place.parent.is_relative_to(self._config.cell.state_dir)
-            for kept in map(Path, glob.glob(f"{glob.escape(str(place))}.{FORMER_CELL}-*"))
+            for kept in place.parent.glob(f"{glob.escape(place.name)}.{FORMER_CELL}-*")
             if _SET_ASIDE.fullmatch(kept.name)
         ]
 

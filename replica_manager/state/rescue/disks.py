@@ -42,6 +42,7 @@ from replica_manager.server.storage.member_log import open_log
 from replica_manager.server.storage.stored_state import read_checkpoint
 from replica_manager.services.errors import ServiceError
 from replica_manager.state.moving import Mover, require_absent, scratch_directory
+from replica_manager.system.path_checks import complete_glob
 
 _CURSOR_BYTES_MAX = 16
 
@@ -250,7 +251,7 @@ class ReadLog(NamedTuple):
 
 def read_log(config: Config, server: int, scratch: Path) -> ReadLog:
     """Apply every entry that a server has voted for. It works on a copy. Raises like `complete_journal`."""
-    for file in CellPaths.of(config).state("server", server).glob(f"{LOG}*"):
+    for file in complete_glob(CellPaths.of(config).state("server", server), f"{LOG}*"):
         shutil.copy(file, scratch)
     log = open_log(scratch, "none", accepts_loss=True)
     if isinstance(log, str):

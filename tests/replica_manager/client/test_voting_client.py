@@ -160,3 +160,14 @@ def test_the_proxy_command_explains_a_wrong_client(
     text = cell.config.path.read_text() if is_byzantine else SMALLEST
     said, found = refusal(tmp_path, text, "--listen", client_ports(cell.config)[0].text, *options)
     assert (found, words in said) == (code, True), said
+
+
+def test_a_memory_that_cannot_be_reached_does_not_count_as_empty(cell: FakeCell, tmp_path: Path) -> None:
+    (tmp_path / "loop").symlink_to("loop")
+
+    async def scenario() -> None:
+        cell.client(tmp_path / "missing")
+        with pytest.raises(SigningFileError, match="cannot be used"):
+            cell.client(tmp_path / "loop")
+
+    asyncio.run(scenario())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.system.path_checks import make_path_checks_strict
+from replica_manager.system.path_checks import complete_glob, make_path_checks_strict, raise_unless_absent
 
 CHECKS = ("exists", "is_dir", "is_file", "is_socket", "is_symlink")
 
@@ -16,7 +16,7 @@ CHECKS = ("exists", "is_dir", "is_file", "is_socket", "is_symlink")
 @pytest.fixture
 def strict(monkeypatch):
     """Make the checks strict for one test, and return Python's own."""
-    own = {name: getattr(Path, name) for name in CHECKS}
+    own = {name: getattr(Path, name) for name in (*CHECKS, "glob")}
     for name, check in own.items():
         monkeypatch.setattr(Path, name, check)
     make_path_checks_strict()
@@ -44,6 +44,50 @@ def test_an_error_is_raised(strict, monkeypatch, name, code):
         patch.setattr(os, "stat", fail)
         with pytest.raises(OSError, match=os.strerror(code)):
             getattr(Path("mark"), name)()
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    ["*", ".*", "[!.]*", "*/*", "*/k.pem", "a/*", "a/b", "**/*", "a/**/k.pem", "a/**", "*/", "a/../*", "dangling"],
+)
+def test_a_listing_finds_what_pythons_does(strict, tmp_path, pattern):
+    (tmp_path / "a/b").mkdir(parents=True)
+    for name in ("file", ".hidden", "a/k.pem", "a/b/k.pem", "a/b/K.PEM", "a/line\nbreak"):
+        (tmp_path / name).touch()
+    for link, target in (("link", "a"), ("a/up", ".."), ("dangling", "missing"), ("loop", "loop")):
+        (tmp_path / link).symlink_to(target)
+    assert any(tmp_path.glob(pattern))
+    for top in (tmp_path / name for name in (".", "link", "file", "missing", "loop")):
+        assert sorted(top.glob(pattern)) == sorted(strict["glob"](top, pattern)), top
+
+
+def fail_listings(monkeypatch, directory, code):
+    scandir = os.scandir
+
+    def failing(path):
+        if path in (directory, str(directory), f"{directory}/"):
+            raise OSError(code, os.strerror(code), str(path))
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", failing)
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.EIO, errno.ESTALE])
+def test_a_failed_listing_is_not_an_empty_one(strict, monkeypatch, tmp_path, code):
+    (tmp_path / "a").mkdir()
+    fail_listings(monkeypatch, tmp_path / "a", code)
+    for listing in (tmp_path.glob("a/*"), tmp_path.rglob("*"), os.walk(tmp_path, onerror=raise_unless_absent)):
+        with pytest.raises(OSError, match=os.strerror(code)):
+            list(listing)
+
+
+def test_only_a_complete_listing_fails_at_a_forbidden_directory(strict, monkeypatch, tmp_path):
+    (tmp_path / "a").mkdir()
+    fail_listings(monkeypatch, tmp_path / "a", errno.EACCES)
+    assert list(tmp_path.rglob("*")) == [tmp_path / "a"]
+    assert complete_glob(tmp_path / "missing", "*") == []
+    with pytest.raises(PermissionError):
+        complete_glob(tmp_path, "a/*")
 
 
 @pytest.mark.slow
