@@ -26,7 +26,7 @@ class Demo:
     def __init__(self, user: User) -> None:
         self.directory = user.home / ("a path that is too long for a socket " * 3) / "demo"
         self._log = user.home / "demo.log"
-        for program in ("env", "setpriv"):
+        for program in ("env", "setpriv", "setsid"):
             (user.home / program).symlink_to(shutil.which(program))
         for module in ABSENT_MODULES:
             (user.home / f"{module}.py").write_text("raise ModuleNotFoundError(name=__name__)")

@@ -167,6 +167,7 @@ def cell_entries() -> list[bytes]:
         entries.ProveImage("s1.g5", 1, 100),
         entries.HaltRollOut(1, "s1.g5 was convicted"),
         entries.VersionRaised(2, 50),
+        entries.VersionForced(6),
         entries.SkipConsent(17, 3, True, ["s0.g1"], True),
         entries.Settle(17, "", b"reply", b"update"),
         entries.Void(17, "disagreement"),
@@ -251,7 +252,7 @@ def peer_stream() -> list[bytes]:
 
 def other_hellos() -> list[bytes]:
     """Return the greetings of members with other protocol versions."""
-    said = [PeerHello(1, 2, "0.2.0"), PeerHello(2, 2, "0.2.dev1"), PeerHello(1, 7, "1.0"), PeerHello(2, 300, "")]
+    said = [PeerHello(1, 6, "0.5.0"), PeerHello(6, 7, "0.6.dev1"), PeerHello(1, 7, "1.0"), PeerHello(2, 300, "")]
     return [greeting_of(hello) for hello in said]
 
 

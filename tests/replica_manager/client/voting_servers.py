@@ -15,7 +15,7 @@ from agreement.pbft.messages import Handover
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.byzantine.client_messages import Reply, Result, Submit, ToServer
-from replica_manager.byzantine.link_proof import CLIENT_PROTOCOL, LENGTH, LinkProof, frame_of, prove
+from replica_manager.byzantine.link_proof import CLIENT_PROTOCOLS, LENGTH, LinkProof, frame_of, prove
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.client.voting_client import VotingClient, client_ports
 from replica_manager.client.voting_core import Noted
@@ -89,7 +89,7 @@ class FakeCell:
         tls.load_cert_chain(files.certificate, files.key)
         tls.load_verify_locations(files.authority)
         tls.verify_mode = ssl.CERT_REQUIRED
-        tls.set_alpn_protocols([CLIENT_PROTOCOL])
+        tls.set_alpn_protocols(CLIENT_PROTOCOLS)
         with closing(await asyncio.start_server(lambda *ends: self._serve(server, *ends), *address, ssl=tls)):
             yield
 

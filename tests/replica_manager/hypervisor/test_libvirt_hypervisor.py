@@ -132,7 +132,6 @@ def test_a_machine_that_a_full_disk_has_paused_is_resumed_unless_it_is_to_sleep(
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("implementation", [libvirt_test_driver, embedded_qemu])
 @pytest.mark.long
 def test_a_suspended_machine_uses_no_cpu_time_and_its_guest_stands_still() -> None:
     """SPARE §4.3.2: while it is suspended libvirt reports it so, and neither processor nor guest moves."""

@@ -144,6 +144,7 @@ def test_a_client_that_starts_after_the_promotion_needs_no_primary_and_remembers
 
 
 @pytest.mark.netns
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # with a thread of pytest-xdist
 def test_a_gateway_remembers_the_promotion_although_it_has_given_up_root(cells: Cells, tmp_path: Path) -> None:
     handover = msgspec.msgpack.decode(cells.promotion(7)[LENGTH.size :], type=AnyHandover)
     with lasting_memory(tmp_path / "state") as memory:

@@ -149,7 +149,7 @@ TWO_FIRST_ANSWERS = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from replica_manager.admin.byzantine.verdict import checked
-from replica_manager.byzantine.reports import Offer
+from replica_manager.protocol.control_results import Offer
 
 answer = {"domain": "s0.g1", "service": "kv", "point": 71, "digest": "ab", "manifest": "cd", "state_format": 1}
 with ThreadPoolExecutor(1) as other:

@@ -71,5 +71,5 @@ async def dial(
     usual = CLIENT_PROTOCOL if name in config.byzantine.clients else PEER_PROTOCOL
     context.set_alpn_protocols([usual] if offers is None else offers)
     end = End(*await asyncio.open_connection(*address, ssl=context))
-    stack.callback(end.writer.transport.abort)
+    stack.callback(lambda: end.writer.transport.abort())  # This keeps the writer, whose end would close the link.
     return end
