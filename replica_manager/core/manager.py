@@ -168,7 +168,7 @@ class ManagerCore:
             parts.fragmenter.on_refused()
         elif not raises_version(payload):
             parts.gate.on_refused(payload, parts.output)
-        # `VersionUpgrade` decides anew whether to raise the protocol version.
+        # `VersionUpgrade` decides again whether to raise the protocol version.
 
     def expect_replay(self, sequence: int) -> None:
         """Note that this server's stored log is decided through `sequence`. Call this before the first `deliver`."""

@@ -57,7 +57,7 @@ def follow_request() -> int:
 
 
 def reseed(seed: bytes, request: int) -> None:
-    """Start this interpreter's generators anew, for the rest of `request`."""
+    """Start this interpreter's generators again, for the rest of `request`."""
     global _seeded_request
     modules = sys.modules
     _seed(_default, seed)
