@@ -15,7 +15,7 @@ from hypothesis import settings
 
 from tests.scratch import run_directory
 
-pytest_plugins = ["pytester", "tests.needs", "tests.tiers"]
+pytest_plugins = ["pytester", "tests.needs", "tests.open_databases", "tests.tiers"]
 pytest.register_assert_rewrite("tests.exec_wrapper.stores.contract")
 
 settings.register_profile("default", deadline=None, print_blob=True)
