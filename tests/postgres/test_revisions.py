@@ -1,5 +1,6 @@
 """A state of release 0.4.0 is answered as by that release, until the operator finishes the upgrade."""
 
+import psycopg
 import pytest
 
 from exec_wrapper.protocol.sql import requests
@@ -9,6 +10,7 @@ from exec_wrapper.protocol.sql.wire import message
 from replica_manager.proxy.postgresql.transcript import new_step
 from tests.postgres.conftest import use_copies
 from tests.postgres.sessions import SESSION, ask, command
+from tests.waiting import until
 
 pytestmark = pytest.mark.db
 
@@ -43,3 +45,22 @@ def test_the_proxy_warns_of_an_unfinished_upgrade(replicas):
     for _ in range(2):
         replicas.connect(port=port).close()
     assert [FINISH_UPGRADE in one for one in warnings] == [True]
+
+
+def test_a_session_that_began_at_revision_1_is_the_only_one(replicas):
+    def is_admitted():
+        try:
+            return replicas.connect(port=port)
+        except psycopg.OperationalError as error:
+            assert FINISH_UPGRADE in str(error)
+            return None
+
+    port = replicas.add_front()
+    ask(replicas, requests.UNSTAGE, requests.REVISION_KEY)
+    with replicas.connect(port=port) as first:
+        assert not is_admitted()
+        command(replicas, FINISH_UPGRADE)
+        assert not is_admitted()
+        assert first.execute("SELECT 1").fetchone() == (1,)
+    with until(is_admitted), replicas.connect(port=port) as other:
+        assert other.execute("SELECT 1").fetchone() == (1,)

@@ -30,9 +30,8 @@ from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 _BUFFER_BYTES = 1 << 16
 _WARNING_INTERVAL_S = 3600
 _OUTDATED = (
-    "warning: the database has revision 1, so concurrent transactions can lose locks or get wrong results without an "
-    "error. Run `spare service run finish-upgrade`, and restart the proxy. With untrusted hosts, run "
-    "`spare service upgrade` instead."
+    "a database of revision 1 serves only one session at a time. Run `spare service run finish-upgrade`, and end the "
+    "open session. With untrusted hosts, run `spare service upgrade` instead."
 )
 _login = ContextVar("login", default=(0, 1))
 """The OID of the role whose password the task of a connection has checked, and the revision of the cell's state."""
@@ -75,6 +74,8 @@ class Database:
         )
         self._has_foreign_pins = False
         self._sessions: dict[bytes, Session] = {}
+        self._is_exclusive = False
+        """Whether the latest session began at revision 1. It holds no table locks, so it is right only while alone."""
         self._clients: dict[int, Client] = {}
         self._numbers = itertools.count()
         self._stopping = asyncio.Event()
@@ -104,7 +105,7 @@ class Database:
             and (now_s := asyncio.get_running_loop().time()) >= self._next_warning_s
         ):
             self._next_warning_s = now_s + _WARNING_INTERVAL_S
-            self._warn(_OUTDATED)
+            self._warn(f"warning: {_OUTDATED}")
         return reply.output.decode() or None
 
     def cancel(self, key: bytes) -> None:
@@ -116,9 +117,13 @@ class Database:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, parameters: dict[str, str]
     ) -> None:
         """Serve a client until it leaves."""
+        role, revision = _login.get()
+        if self._sessions and (self._is_exclusive or revision == 1):
+            raise SqlError("53300", _OUTDATED)
+        self._is_exclusive = revision == 1
         process_id = 1 + next(self._numbers) % (2**31 - 1)
         key = process_id.to_bytes(4) + os.urandom(4)
-        session = Session(self._shared, process_id, parameters, *_login.get())
+        session = Session(self._shared, process_id, parameters, role, revision)
         self._sessions[key] = session
         try:
             greeting = await session.greet()

@@ -33,8 +33,6 @@ class Conditions(NamedTuple):
     idle_s: float
     has_outages: bool = False
     """Whether the cell has left requests without a result."""
-    has_old_image: bool = False
-    """Its replays cannot check written rows, so any commit may cause a conflict."""
     has_large_steps: bool = False
     """Transcripts exceed `copy_bytes_max`. A staged step then fails where it would have to be sent again."""
 
@@ -278,7 +276,7 @@ class Judge:
             if other.calls[-1].sent_s > call.answered_s:
                 continue
             passed = [one for one in calls if not reads_latest or one.sent_s < _end_of(other)]
-            if self._conditions.has_old_image or any(one.kind in sql.CURSORS for one in passed):
+            if any(one.kind in sql.CURSORS for one in passed):
                 return True  # A replay could not check all rows (T3).
             written = {
                 row for one in other.kept if one.kind in (*sql.APPENDS, "truncate") for row in one.statement.rows
@@ -309,8 +307,6 @@ class Judge:
         record, excused_s = self._record, call.sent_s
         if call.answered_s - call.sent_s <= record.slack_s or self._conditions.has_outages:
             return
-        if self._conditions.has_old_image and any("advisory" in one.kind for one in self._others(call)):
-            return  # It does not name the awaited lock, so only a time limit ends some deadlocks.
         for start_s, end_s in sorted([*record.pauses, *((one.answered_s, one.answered_s) for one in record.calls)]):
             if start_s - excused_s <= record.slack_s:
                 excused_s = max(excused_s, end_s)

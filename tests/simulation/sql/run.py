@@ -21,8 +21,8 @@ EVENTS = (
 )
 """Each must occur in a campaign."""
 _OUTAGES = [Outcome.UNAVAILABLE, Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED, Outcome.REPLY_LOST]
-_FROM_REVISION_2 = ("exceptions", "migrations", "table locks", "truncation", "unordered cursors")
-"""Revision 1 cannot keep the rules for these topics."""
+_OF_TWO_SESSIONS = ("payloads", "migrations", "temporary tables")
+"""A client of these topics needs a second session, which revision 1 refuses."""
 _SLACK_S, _PATIENCE_S = 6, 90
 
 
@@ -42,9 +42,10 @@ def draw_options(seed: int, topics: list[str] | None = None) -> Options:
     interruptions_s = [ticks * TICK_S for ticks in (0, 0, 1, 2, 4, 50)]
     revision = chance.choice([2] * 10 + [1, 1])
     topics = topics or draw_topics(chance) + ["temporary tables"] * (random.Random(f"schema {seed}").random() < 0.2)
-    topics = [one for one in topics if revision > 1 or one not in _FROM_REVISION_2]
+    topics = [one for one in topics if revision > 1 or one not in _OF_TWO_SESSIONS]
     absence_s = 7 * idle_s + _SLACK_S
     plan = Plan(topics, chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S, absence_s)
+    plan = plan._replace(is_exclusive=revision == 1)
     replicas = Replicas(
         revision=revision,
         outages=tuple(chance.sample(_OUTAGES, 2)),
@@ -85,9 +86,8 @@ async def _run(options: Options, chance: random.Random, trace: Callable[[str], N
         await asyncio.sleep(_SLACK_S)
 
     await Workload(options.plan, chance, record, connect).run(end_faults)
-    revision = options.replicas.revision
     is_concurrent = options.concurrent_writers
-    conditions = Conditions(is_concurrent, options.idle_s, has_outages, revision < 2, has_large_steps(options.limits))
+    conditions = Conditions(is_concurrent, options.idle_s, has_outages, has_large_steps(options.limits))
     Judge(record, conditions).check()
     await asyncio.sleep(_SLACK_S)
     assert not database.is_busy, "the turn has a holder although all sessions have ended"

@@ -5,7 +5,7 @@ import itertools
 import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import NamedTuple, Protocol
 
 from tests.simulation.sql import statements as sql
@@ -72,6 +72,8 @@ class Plan(NamedTuple):
     """If no client sends anything for this long, the server hangs."""
     absence_s: float = 0
     """A transaction that hinders others may not stay idle for this long."""
+    is_exclusive: bool = False
+    """The server admits one session at a time, so no client asks for a second."""
 
 
 def draw_topics(chance: random.Random) -> list[str]:
@@ -104,7 +106,7 @@ class Workload:
 
     async def _run(self, end_faults: Callable[[], Awaitable[None]]) -> None:
         record = self._record
-        async with self._session() as listener:
+        async with nullcontext() if self._plan.is_exclusive else self._session() as listener:
             is_listening = "payloads" in self._plan.topics and not (await self._ask(listener, "listen")).error
             if "temporary tables" in self._plan.topics:
                 await self._outlast_session()
@@ -159,13 +161,14 @@ class Workload:
                 break
             await self._step(session)
         await self._pause(session)
-        if session.status == ABORTED and not (session.transaction.kept or session.locking) and chance.random() < 0.3:
+        has_failed = session.status == ABORTED and not (session.transaction.kept or session.locking)
+        if has_failed and chance.random() < 0.3 and not self._plan.is_exclusive:
             async with self._session() as second:  # An application logs the failure before it rolls back.
                 await self._ask(second, "version")
         held = [
             one.statement for one in session.transaction.kept if any(lock.is_explicit for lock in one.statement.locks)
         ]
-        if held and session.status == IN_BLOCK and chance.random() < 0.4:
+        if held and session.status == IN_BLOCK and chance.random() < 0.4 and not self._plan.is_exclusive:
             await self._contend(chance.choice(held))
         if not self._happens("disconnects", 0.2):
             await self._ask(session, chance.choice(["commit"] * 5 + ["rollback"]), may_interrupt=True)

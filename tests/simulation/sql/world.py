@@ -70,8 +70,9 @@ class Connection:
 
     @classmethod
     async def open(cls, database: Database) -> Connection:
-        while (await (connection := cls(database))._answer).error:
-            pass
+        while error := (await (connection := cls(database))._answer).error:
+            if error == "53300":
+                await asyncio.sleep(0.5)
         return connection
 
     async def _serve(self) -> None:
