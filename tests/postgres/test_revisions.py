@@ -52,7 +52,8 @@ def test_a_session_that_began_at_revision_1_is_the_only_one(replicas):
         try:
             return replicas.connect(port=port)
         except psycopg.OperationalError as error:
-            assert FINISH_UPGRADE in str(error)
+            if FINISH_UPGRADE not in str(error):
+                raise
             return None
 
     port = replicas.add_front()

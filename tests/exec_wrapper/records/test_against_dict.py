@@ -121,6 +121,7 @@ def compare(root: Path, seed: int, monkeypatch: pytest.MonkeyPatch, fault_share:
                 active, passive, pending = passive, active, []
                 if source.random() < 0.05:
                     passive.set_state(sequence + 1, 1, iter(state_parts(active)))
+        assert list(decode_snapshot(snapshot)[1]) == expected
         active.check_disk()
         return active.seen + passive.seen
 
