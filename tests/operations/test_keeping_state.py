@@ -100,6 +100,7 @@ def test_a_read_that_kills_is_skipped_and_spares_the_passive_replicas(make_cell:
     assert (len(cell.events("read_skipped")), cell.events("cell_reboots")) == (1, [])
 
 
+@pytest.mark.long
 def test_needed_disks_are_set_aside_and_no_command_takes_the_last_ones(make_cell: Callable[..., LiveCell]) -> None:
     """The bound on space raises an alarm and deletes nothing."""
     cell = make_cell(cell='repair = "next-recovery"', rest="[limits]\nset_aside_bytes_max = 1024", crash_ms=10_000)

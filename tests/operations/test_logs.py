@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 TALKS = r"""command = ["sh", "-c", 'printf "up \033[2J password=hunter2\n"; exec "$@"', "sh", """
 
 
+@pytest.mark.long
 def test_the_log_is_followed_and_can_be_read_after_the_cell_has_stopped(make_cell: Callable[..., LiveCell]) -> None:
     command = COMMAND.format(python=sys.executable, service=SERVICE)
     cell = make_cell(service_lines=command.replace("command = [", TALKS), crash_ms=30_000)

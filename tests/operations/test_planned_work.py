@@ -69,6 +69,7 @@ def pids(cell: LiveCell) -> set[int]:
     return {record.identity.pid for record in cell.records() if record.kind != "proxy"}
 
 
+@pytest.mark.long
 def test_a_setting_is_reloaded_and_a_file_that_cannot_be_is_refused_whole(make_cell: Callable[..., LiveCell]) -> None:
     cell = make_cell()
     cell.ok("cell", "up")

@@ -18,6 +18,7 @@ ONLY_ONE = ("--keep-last", "1", "--keep-daily", "0", "--keep-weekly", "0")
 MODES = ["spare", long("rebft")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_a_backup_that_does_not_load_is_kept_and_costs_no_older_one(
     make_cell: Callable[..., LiveCell], mode: str

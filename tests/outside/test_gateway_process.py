@@ -75,6 +75,7 @@ def test_a_gateway_from_start_to_shutdown(mode: str, network: str) -> None:
         assert not re.search(f"{PaymentServer.api_key}|{MailServer.password}|Traceback", log.read_text())
 
 
+@pytest.mark.long
 def test_a_gateway_pays_mails_and_serves_https_also_after_a_renewal(tmp_path: Path) -> None:
     def order(item: str, tls: ssl.SSLContext) -> int:
         with connect(Address("127.0.0.1", cell.port), tls) as connection:

@@ -10,6 +10,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.db
 
 
+@pytest.mark.long
 def test_an_idle_transaction_can_be_found_and_ended(connect):
     db, idle = connect(application_name="first"), connect()
     idle.execute("CREATE TABLE t (a int); SET application_name = 'it''s'")

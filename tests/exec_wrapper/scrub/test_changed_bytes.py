@@ -39,6 +39,7 @@ def files_of(replica) -> Iterator[Path]:
     return (path for path in paths if "template" not in path.parts and path.is_file() and path.stat().st_size)
 
 
+@pytest.mark.long
 def test_a_byte_of_a_row_an_index_a_file_or_the_journal_is_found_despite_the_caches(replica):
     assert not damage_in(replica.state.check_disk())
     found = set()

@@ -150,6 +150,7 @@ def test_a_command_under_nohup_survives_a_hangup(fake_cell: FakeCell, departure:
     assert ProcessRecords(fake_cell.paths.processes).is_held("server", 1)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
     """The members are real processes, and the domains are child processes, so it needs no privileges."""

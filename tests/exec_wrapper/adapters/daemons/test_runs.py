@@ -115,6 +115,7 @@ def test_each_of_a_hundred_jobs_makes_its_call_once(cell: DaemonCell, backend: s
     assert not cell.void_count
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", SAMPLED)
 def test_a_long_queue_is_cut_into_runs_and_a_planned_restart_loses_no_job(cell: DaemonCell, backend: str) -> None:
     cell.begin(backend, TAKES_FIRST="1")
@@ -138,6 +139,7 @@ def test_a_restart_without_a_graceful_stop_is_reported(cell: DaemonCell) -> None
     assert ["may be lost" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", BACKENDS[1:])
 def test_the_call_of_a_client_leaves_the_connections_of_a_daemon_open(cell: DaemonCell, backend: str) -> None:
     cell.begin(backend, count=1, TAKES_FIRST="1")
@@ -160,6 +162,7 @@ def test_owed_work_is_reported_if_a_read_or_a_restart_ends_it(cell: DaemonCell, 
     assert ["a timer" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
 
 
+@pytest.mark.long
 def test_a_cell_with_a_daemon_warns_until_a_gateway_polls(cell: DaemonCell) -> None:
     cell.begin(count=1)
     watch = ServiceWatch(lambda *_, **__: None, None, lambda: cell.now_us / 1e6)
@@ -179,8 +182,9 @@ def test_a_run_does_not_end_in_a_transaction(cell: DaemonCell) -> None:
     assert cell.wait_for(1) == ["[]"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    ("job", "text"), [("os._exit(3)", "status 3"), long("os.readlink('/proc/self/ns/net')", "replicas differ")]
+    ("job", "text"), [("os._exit(3)", "status 3"), ("os.readlink('/proc/self/ns/net')", "replicas differ")]
 )
 def test_a_daemon_that_keeps_failing_raises_an_alarm_and_the_site_goes_on(cell: DaemonCell, job: str, text: str):
     cell.begin()
@@ -275,6 +279,7 @@ def test_timers_are_punctual_while_clients_write(cell: DaemonCell) -> None:
     assert cell.rows() == ["10.0"]
 
 
+@pytest.mark.long
 @pytest.mark.needs("module:redis")
 def test_a_daemon_finds_only_the_scripts_that_it_has_loaded_since_its_start(cell: DaemonCell) -> None:
     """Each further command would move the cut of a run on one replica."""
@@ -394,6 +399,7 @@ def test_the_time_of_a_database_does_not_show_who_has_copied_its_log(cell: Daemo
     assert cell.rows("ticks") == ["a"]
 
 
+@pytest.mark.long
 def test_a_cache_outside_the_stores_does_not_move_the_cut(cell: DaemonCell, tmp_path: Path) -> None:
     """Only the replica that runs first finds the cache empty."""
     for number in range(50):

@@ -95,6 +95,7 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
     assert len(set(tokens)) == 36
 
 
+@pytest.mark.long
 def test_long_listings_and_long_commands_are_complete(sites: Sites) -> None:
     adapter = sites.start(
         replace(offline.set_up(describe(sites, built(SITE, NEWEST).read_bytes())), request_timeout_ms=300_000)
@@ -152,6 +153,7 @@ def test_a_server_that_is_not_recognized_is_refused_and_unchanged(
     assert Path(description.processes[0].command[0]).read_bytes() == content
 
 
+@pytest.mark.long
 def test_a_static_server_in_a_container_shares_port_80_and_makes_its_calls_in_order(box: Box) -> None:
     program = built(SITE, NEWEST).read_bytes()
     files = {"app/server": program, "app/helper": built(SITE, RELEASES[0]).read_bytes(), "data/tool": program}
@@ -175,6 +177,7 @@ def test_a_static_server_in_a_container_shares_port_80_and_makes_its_calls_in_or
     assert [one for one in adapter.take_notices() if one.kind == STRAY_CHANGE] == []
 
 
+@pytest.mark.long
 def test_a_daemon_gives_equal_results(cell: DaemonCell) -> None:
     with scratch_directory() as directory:
         program = directory / "worker"

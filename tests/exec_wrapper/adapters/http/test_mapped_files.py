@@ -94,6 +94,7 @@ def test_a_mapped_excluded_file_does_not_outlast_the_state_that_it_describes(shi
         assert body(site.execute(commit).reply) == "3"
 
 
+@pytest.mark.long
 def test_a_mapped_file_that_the_start_has_changed_is_refused(shim_library: str) -> None:
     with running(shim_library) as site:
         assert site.execute("(notes / 'early').write_bytes(bytes(9))").update

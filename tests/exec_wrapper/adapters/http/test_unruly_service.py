@@ -131,6 +131,7 @@ def test_a_server_that_listens_before_it_has_loaded_its_data_gets_no_request_unt
     assert [execute(adapter, get("/")).reply[-6:] for _ in range(2)] == [b"loaded"] * 2
 
 
+@pytest.mark.long
 def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> None:
     adapter = sites.start(unruly(sites))
     # The second page must reply within its timeout. Only its daemon is late.
