@@ -1,6 +1,7 @@
 """The operator's view of scrubs: the ages of the last scrub and recovery, and a check of all disks on request."""
 
 import contextlib
+import math
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
@@ -77,8 +78,18 @@ def upkeep_of(view: CellView, now_s: float) -> Upkeep:
         is_overdue = bool(interval_s) and age_s > OVERDUE_FACTOR * interval_s + OVERDUE_MARGIN_S
         return Age(interval_s, age_s if answers and all(times_s) else None, is_overdue)
 
-    scrub = age([answer.last_scrub_s for answer in answers], rules.scrub_interval_s)
-    recovery = age([answer.last_recovery_s for answer in answers], rules.interval_s)
+    def interval(claims_s: list[int], written_s: int) -> int:
+        """Trust the servers: the file may have an edit that they lack, and a default depends on the local catalog."""
+        if len(claims_s) <= 2 * view.liars_max:
+            return written_s
+        # The most frequent schedules may all be lies, so skip as many as there can be liars.
+        return sorted(claims_s, key=lambda claim_s: claim_s or math.inf)[view.liars_max]
+
+    scheduling = [answer for answer in answers if answer.scheduled_since_s]
+    scrub_interval_s = interval([answer.scrub_interval_s for answer in scheduling], rules.scrub_interval_s)
+    recovery_interval_s = interval([answer.recovery_interval_s for answer in scheduling], rules.interval_s)
+    scrub = age([answer.last_scrub_s for answer in answers], scrub_interval_s)
+    recovery = age([answer.last_recovery_s for answer in answers], recovery_interval_s)
     upkeep = Upkeep(scrub, recovery, sorted({answer.scrub_not_covered for answer in answers} - {""}))
     if not rules.host_command:
         return upkeep

@@ -9,9 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.verdict import Verdict
 from replica_manager.admin.cell_view import CellView, look, servers_here, view_of
 from replica_manager.admin.events.reader import EventQuery, read_events
 from replica_manager.admin.members import in_parallel
+from replica_manager.admin.scrubs import upkeep_of
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, Unreachable
@@ -95,6 +97,26 @@ def test_redundancy_is_whole_only_if_no_server_has_an_objection(
     healthy = {"state": "serving", "faults_tolerated_now": 1}
     view = CellView(load(cell.file), statuses([healthy, healthy | more]), {})
     assert (view.redundancy_gaps(), view.is_redundancy_whole) == (gaps, not gaps)
+
+
+@pytest.mark.parametrize(
+    ("liars_max", "claims_s", "shown_s"),
+    [
+        (0, [0, 0], 0),
+        (0, [0, 60], 60),
+        (0, [], 86_400),
+        (1, [0, 0, 0, 60], 0),
+        (1, [60, 60, 0], 60),
+        (1, [60, 60, 60, 10**9], 60),
+        (1, [60, 0], 86_400),
+    ],
+)
+def test_the_servers_say_how_often_they_scrub_and_recover(cell: FakeCell, liars_max, claims_s, shown_s) -> None:
+    answers = [{"scheduled_since_s": 1.0, "scrub_interval_s": one, "recovery_interval_s": one} for one in claims_s]
+    verdict = Verdict("serving", {}, [], needed=liars_max + 1)
+    upkeep = upkeep_of(CellView(load(cell.file), statuses(answers), {}, verdict=verdict), 2.0)
+    assert (upkeep.scrub.interval_s, upkeep.recovery.interval_s) == (shown_s, shown_s)
+    assert ("not scheduled" in upkeep.recovery.text) == (not shown_s)
 
 
 def test_a_member_that_never_responds_does_not_hold_up_the_others() -> None:
