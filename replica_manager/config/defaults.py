@@ -266,7 +266,7 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
     manifests = _manifests(completed)
     if not report.is_given(_INTERVAL) and (image := _unfit_for_recoveries(completed, manifests)):
         config = replace(config, recovery=replace(config.recovery, interval_s=0))
-        message = f"no recoveries are scheduled, because one could erase data in {image}, an image of 0.5.0"
+        message = f"no recoveries are scheduled, because one could erase data in {image}, an image of 0.5.0 or earlier"
         report.warning(_INTERVAL, message, "set this key once the cell runs a rebuilt image; until then, write 0")
     request_s = max((manifest.request_timeout_s or 0 for manifest in manifests), default=0)
     command_s = max((manifest.command_timeout_s or 0 for manifest in manifests), default=0)

@@ -469,7 +469,7 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     interval_s: Span = 86_400
     """Seconds from the end of one recovery to the start of the next. 0 disables this trigger. The modes `crash` and
     `appbft` have no recoveries. For a wrapped service, the default is 0 while the catalog has any wrapped image of
-    release 0.5.0."""
+    release 0.5.0 or earlier."""
     updates: Span = 0
     """Start a recovery when this many requests have changed the state since the last one. 0 disables this trigger."""
     resilient_every: Count = 10

@@ -140,7 +140,8 @@ def test_a_wrapped_service_of_0_5_0_gets_no_recovery_unasked(catalog):
     file = catalog.directory.with_name("spare.toml")
     former = with_wrapper(catalog, "checked_requests.py", adapter="generic", age_s=100)
     assert interval_s() == 0
-    assert any(former.image_id in finding.message for finding in examine(file)[1].findings)
+    warning = f"{former.image_id}, an image of 0.5.0 or earlier"
+    assert any(warning in finding.message for finding in examine(file)[1].findings)
     assert interval_s("[recovery]\ninterval_s = 3600\n") == 3600
     with_wrapper(catalog, "", adapter="generic", cmdline="spare.release=0.6.0")
     assert interval_s() == 0  # The rebuilt image may not have been rolled out.
