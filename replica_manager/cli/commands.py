@@ -164,7 +164,7 @@ def leave_command(settings: Settings, server_id: int, output: str, yes: bool, dr
 
 @click.command("join")
 @click.argument("server_id", metavar="N", type=int)
-@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: boot_ms plus two minutes]")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: --wait, or boot_ms plus 120]")
 @host_options
 @config_option
 @output_option
@@ -176,7 +176,7 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, op
     """
     config = settings.load()
     require_server(config, server_id)
-    limit_s = timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
+    limit_s = timeout_s or options.timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
     Terminal(settings, yes=False).deployment(options).join(server_id, limit_s)
     is_standby = started_role(config).text == A_STANDBY
     words, state = ("is part of the standby", "standby") if is_standby else ("serves", "serving")

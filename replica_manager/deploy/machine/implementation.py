@@ -84,7 +84,7 @@ class OneMachine:
             def apply() -> None:
                 apply_file(config, operator, restarts_all=False, limit_s=self._options.timeout_s)
 
-            restart = Restart(without, accepts_loss)
+            restart = Restart(without, accepts_loss, wait_s=self._options.timeout_s)
             is_healthy = start_locked(config, operator, restart, None, "", fresh=fresh, apply=apply)
         if not fresh:
             self._note_other_images(config)
@@ -190,7 +190,7 @@ class OneMachine:
                 self._require_paused(pause_id)  # The operator may have ended it until the servers stopped.
                 if pause_id:  # Undo an earlier attempt. Its advice to the operator would mislead here.
                     settle(checked, lambda _: None)
-            restart = Restart(pause_id=pause_id)
+            restart = Restart(pause_id=pause_id, wait_s=self._options.timeout_s)
             return start_locked(
                 checked,
                 operator,

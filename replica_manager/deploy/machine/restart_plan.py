@@ -17,7 +17,7 @@ from replica_manager.system.errors import LogsIncomplete
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """How a cell starts: the options `--without` and `--accept-loss` of `spare deploy`, and whether it is paused."""
+    """How a cell starts: the options `--without`, `--accept-loss` and `--wait`, and whether it is paused."""
 
     without: Sequence[int] = ()
     """Servers that the operator guarantees are permanently stopped."""
@@ -27,6 +27,8 @@ class Restart:
     """Refuse all clients, and start only the members."""
     pause_id: str = ""
     """The id of an upgrade's pause, which a new cell keeps. If this is empty, a new cell ends any such pause."""
+    wait_s: int = 0
+    """Longest time without progress on any server; 0 derives it from `boot_ms`."""
 
     def words(self, kind: MemberKind) -> Sequence[str]:
         """Return the arguments to add to a member's command line."""

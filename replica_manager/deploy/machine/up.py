@@ -188,7 +188,7 @@ def bring_up(
     clear_leftovers(config, network, report)
     try:
         records = _start(config, network, paths, report, command_of, restart, imported)
-        limit_s = config.timeouts.boot_ms / 1000 + margin_s
+        limit_s = restart.wait_s or config.timeouts.boot_ms / 1000 + margin_s
         is_paused = any(kept_pauses(config).values())
         wait = partial(
             wait_until_serving,

@@ -92,6 +92,14 @@ def test_resolving_many_requests_reports_progress_on_standard_error(cell: FakeCe
     assert json.loads(result.stdout)["resolved"] == list(range(1, 151))
 
 
+@pytest.mark.parametrize(("words", "limit_s"), [(("--wait", "30"), 30), (("--wait", "30", "--timeout", "7"), 7)])
+def test_a_join_waits_as_long_as_it_is_told(cell: FakeCell, monkeypatch, words, limit_s) -> None:
+    limits_s = []
+    monkeypatch.setattr(membership, "join", lambda *arguments: limits_s.append(arguments[-1]))
+    result = cell.run("server", "join", "1", *words)
+    assert (result.exit_code, limits_s) == (0, [limit_s]), result.output
+
+
 def test_a_command_to_a_stopped_cell_exits_with_code_4(cell: FakeCell) -> None:
     cell.close()
     assert cell.run("activate", "s1.g2").exit_code == 4

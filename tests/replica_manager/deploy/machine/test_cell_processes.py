@@ -129,6 +129,12 @@ def test_a_server_that_never_serves_causes_a_timeout(cell: Cell) -> None:
     assert not cell.paths.runtime_dir.exists()
 
 
+def test_the_operator_s_limit_replaces_the_one_from_boot_ms(cell: Cell) -> None:
+    cell.behaviour["server", 0] = "quiet"
+    with pytest.raises(ControlTimeout, match=r"server 0 is not serving after 1 s"):
+        bring_up(cell.config, cell.network, cell.lines.append, cell.command, restart=Restart(wait_s=1))
+
+
 def impatient(cell: Cell) -> str:
     """Start the cell with a short timeout that begins once both servers listen; return how it is then."""
 
