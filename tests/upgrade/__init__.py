@@ -19,7 +19,7 @@ four, version 3 the first six, version 4 the first seven, and version 5 the firs
 - `postgresql.tar.xz`, `outbox.tar.xz`, `repository.tar.xz`: a database, waiting mail and archived updates survive;
 - `nfs.tar.xz`, `selective.tar.xz`: files, their handles and the rows of a record store survive;
 - `pair-MODE.tar.xz`: a standby catches up, and takes over with every write;
-- `container.tar.xz`: a container image's cell keeps its data, with the release's image and with a rebuilt one;
+- `container.tar.xz`: a container image's cell keeps its data, with a rebuilt image and the previous release's;
 - `daemon.tar.xz`, `tpm-MODE.tar.xz`, `fabric.tar.xz`: a daemon, a cell with TPMs and a chain of blocks continue;
 - `redo.tar.xz`: a record store that was killed has the rows of its redo file;
 - `shown.xz`: what the manual of the previous release shows still exists, or has an upgrade step.
