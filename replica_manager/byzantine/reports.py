@@ -175,6 +175,8 @@ class Report(Struct, frozen=True, kw_only=True):
     last_scrub_s: Amount | None = None
     last_recovery_s: Amount | None = None
     scheduled_since_s: Amount | None = None
+    scrub_interval_s: Number = 0
+    recovery_interval_s: Number = 0
     is_scrubbing: bool = False
     scrub_not_covered: Text = ""
     is_selective: bool = False

@@ -47,7 +47,8 @@ def test_a_replica_that_cannot_check_its_disk_is_compared_and_replaced_without_a
 def test_a_checkpoint_finds_a_changed_byte_on_a_disk(make_cell: Callable[..., LiveCell], mode: str) -> None:
     cell = started(make_cell(mode=mode))
     assert cell.json("checkpoint")["damaged"] == {}
-    assert cell.json("status")["upkeep"]["scrub"]["age_s"] is not None
+    scrub = cell.json("status")["upkeep"]["scrub"]
+    assert (scrub["age_s"] is not None, scrub["interval_s"]) == (True, DAY_S)
     with (cell.disk_of("s1.g1") / "log").open("r+b") as log:
         log.seek(log.read().index(b"precious"))
         log.write(b"P")
