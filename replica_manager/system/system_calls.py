@@ -88,6 +88,8 @@ def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], fil
     Raises:
         OSError: it cannot be started.
     """
+    if shutil.which("setsid") is None:
+        raise FileNotFoundError(errno.ENOENT, "the program setsid is missing; install util-linux")
     if shutil.which(command[0]) is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0])
     pid = os.posix_spawnp(

@@ -2,7 +2,10 @@
 
 import asyncio
 import os
+import sys
 from pathlib import Path
+
+import pytest
 
 from replica_manager.system.open_files import follow_output
 from replica_manager.system.system_calls import spawn_in_session
@@ -31,3 +34,10 @@ def test_a_child_inherits_only_what_it_is_given(tmp_path: Path) -> None:
         os.waitpid(spawn_in_session(["ls", "-l", "/proc/self/fd"], os.environ, actions), 0)
     listed = (tmp_path / "given").read_text()
     assert (given.name in listed, lock.name in listed) == (True, False)
+
+
+def test_a_missing_setsid_is_named(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(FileNotFoundError) as caught:
+        spawn_in_session([sys.executable], os.environ, ())
+    assert "setsid" in caught.value.strerror  # A member's start shows only this part.
