@@ -29,6 +29,7 @@ from urllib.parse import quote
 from exec_wrapper.stores.files.selection import Exclusions
 from exec_wrapper.stores.files.tree import closing_descriptor
 from exec_wrapper.stores.journal import JournalError, remove_file, replace_file, sync_directory, write_all
+from exec_wrapper.stores.listing import paths_below
 
 CURSOR_FILE = "live-cursor"
 LATEST_MARK_FILE = "spare-latest-mark"
@@ -98,7 +99,7 @@ class LiveCopies:
             if (top / LATEST_MARK_FILE).exists():
                 self._marked.add(name)
             if not self.cursor:
-                list(threads.map(_claim, top.rglob("*")))
+                list(threads.map(_claim, paths_below(top)))
 
     def keep_mark(self, name: str, mark: str) -> None:
         """Keep the mark of a database's latest content, unless an earlier copy or mark is still kept."""
@@ -110,7 +111,7 @@ class LiveCopies:
         """Sync a new data directory. A database server syncs only the files that it has written itself."""
         top = self.directories[name]
         with self._reporting(), ThreadPoolExecutor(_SYNC_THREADS) as threads:
-            paths = [path for path in (*top.rglob("*"), top, top.parent) if path.is_file() or path.is_dir()]
+            paths = [path for path in (*paths_below(top), top, top.parent) if path.is_file() or path.is_dir()]
             list(threads.map(_sync_file, paths))
 
     def is_superseded_at(self, cursor: int) -> bool:

@@ -30,6 +30,7 @@ from replica_manager.hypervisor.sandbox import GUEST_ENVIRONMENT, INIT, listen_o
 from replica_manager.services.errors import InstanceFailed
 from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
 from replica_manager.system.abilities import Ability, lacking
+from replica_manager.system.path_checks import raise_unless_absent
 from replica_manager.system.scratch import disposable_directory
 
 TIMEOUT_S: Final = 300.0
@@ -190,7 +191,8 @@ class Instance:
     def written_files(self) -> list[str]:
         """Return the guest paths of the files that the instance has created, changed or deleted on its overlay."""
         upper = self._disk / UPPER
-        paths = (Path(directory, name) for directory, _, names in os.walk(upper) for name in names)
+        listings = os.walk(upper, onerror=raise_unless_absent)
+        paths = (Path(directory, name) for directory, _, names in listings for name in names)
         return sorted(f"/{path.relative_to(upper)}" for path in paths)
 
     def console(self) -> str:

@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from exec_wrapper.stores.dumps.errors import DumpError, Notes
+from exec_wrapper.stores.listing import paths_below
 
 NESTING_MAX = 5
 """How many containers may enclose a dump. A compressed file in a compressed tar file has three."""
@@ -88,7 +89,7 @@ class _Unpacker:
             return self._of_stream(path.open("rb"))
         if (path / _CONTENTS).is_file():
             return self._restored(path)
-        files = [file for file in path.rglob("*") if file.is_file()]
+        files = [file for file in paths_below(path) if file.is_file()]
         return self._of_members({str(file.relative_to(path)): partial(file.open, "rb") for file in files})
 
     def _of_stream(self, stream: Any) -> Script:

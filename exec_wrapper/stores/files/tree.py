@@ -24,6 +24,7 @@ from exec_wrapper.stores.files.edits import (
 )
 from exec_wrapper.stores.files.selection import Exclusions
 from exec_wrapper.stores.journal import write_all
+from exec_wrapper.stores.listing import raise_unless_gone
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 RECORD_BYTES = 1 << 20
@@ -142,7 +143,7 @@ class FileTree:
     def find_logs(self) -> list[bytes]:
         """Return the paths that are named like the log of an SQLite database."""
         logs: list[bytes] = []
-        for directory, children, names in os.walk(self._prefix):
+        for directory, children, names in os.walk(self._prefix, onerror=raise_unless_gone):
             inner = directory[len(self._prefix) :]
             children[:] = [name for name in children if not self.exclusions.matches(join(inner, name))]
             logs += [join(inner, name) for name in names if name.endswith(WAL_SUFFIX)]

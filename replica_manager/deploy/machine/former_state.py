@@ -22,6 +22,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -43,6 +44,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
 from replica_manager.server.storage.clean_stop import FORMER_CELL, LOG
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
+from replica_manager.system.path_checks import raise_unless_absent
 
 _SIGNING_FILES = (MEMBERSHIP, HANDOVERS, "signing")
 """The entries of the key directory that a new `pbft` or `rebft` cell changes, and without which a log is unusable."""
@@ -145,12 +147,20 @@ def _parts(files: Iterable[Path], suffix: str) -> Counter[str]:
     parts = Counter[str]()
     for path in files:
         parts[name := _original(path).name.removesuffix(suffix)] += 1
-        for top, directories, names in () if _is_disk(name) else os.walk(path):
+        on_error = partial(_raise_outside_disks, path)
+        for top, directories, names in () if _is_disk(name) else os.walk(path, onerror=on_error):
             inner = [entry for entry in (*directories, *names) if entry == LOG or _is_disk(entry)]
             parts.update(str(Path(name, Path(top).relative_to(path), entry)) for entry in inner)
             directories[:] = set(directories) - set(inner)
     del parts[SERVED_MARK]
     return parts
+
+
+def _raise_outside_disks(top: Path, error: OSError) -> None:
+    """A directory that cannot be listed may hold a part, unless it is in `lost+found` or in a renamed disk."""
+    names = Path(error.filename).relative_to(top.parent).parts
+    if not any(re.search(r"s\d+\.g\d+\.", name) or name == "lost+found" for name in names):
+        raise_unless_absent(error)
 
 
 def _is_disk(name: str) -> bool:

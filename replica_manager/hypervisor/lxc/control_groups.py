@@ -306,15 +306,23 @@ def _container_of(group: Path) -> str:
 
 def _processes_of(group: Path) -> Iterator[int]:
     """Yield the processes of a cgroup and of all cgroups below it."""
-    for directory, _, _ in os.walk(group):
+    for directory, _, _ in os.walk(group, onerror=_raise_if_exhausted):
         yield from map(int, text_of(Path(directory, "cgroup.procs")).split())
 
 
 def _groups_in(directory: Path, suffix: str) -> list[Path]:
     """Return the cgroups in `directory` whose names end with `suffix`. libvirt may remove them at any time."""
-    with contextlib.suppress(OSError):
+    try:
         return [directory / name for name in os.listdir(directory) if name.endswith(suffix)]
-    return []
+    except OSError as error:
+        _raise_if_exhausted(error)
+        return []
+
+
+def _raise_if_exhausted(error: OSError) -> None:
+    """A lack of descriptors or memory does not show that a cgroup is gone. Its processes may still run."""
+    if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+        raise HypervisorError(f"{error.filename} cannot be read: {error.strerror}.") from error
 
 
 def _remove(group: Path) -> None:
@@ -374,5 +382,6 @@ def text_of(file: Path) -> str:
     """Return the content of a cgroup file, or an empty string if the cgroup no longer exists."""
     try:
         return file.read_text()
-    except OSError:
+    except OSError as error:
+        _raise_if_exhausted(error)
         return ""

@@ -17,6 +17,7 @@ from replica_manager.services.rehearsal.cures import Remedy
 from replica_manager.services.rehearsal.findings import Cause, Finding, Result
 from replica_manager.services.rehearsal.session import TOKEN
 from replica_manager.services.rehearsal.settings import Setting
+from replica_manager.system.path_checks import raise_unless_absent
 
 
 class _Rank(IntEnum):
@@ -142,7 +143,7 @@ def _has_code(root: Path, directory: PurePosixPath) -> bool:
     if os.path.realpath(top) != top:  # A link in the image may lead anywhere on this host.
         return True
     endings = _CODE if any(map(_DATA_NAME.fullmatch, directory.parts)) else _CODE + _PAGES
-    return any(name.endswith(endings) for _, _, names in os.walk(top) for name in names)
+    return any(name.endswith(endings) for _, _, names in os.walk(top, onerror=raise_unless_absent) for name in names)
 
 
 def _stores(service: ServiceDescription) -> list[str]:

@@ -12,9 +12,10 @@ from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.host_link import failure_text
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.files.store import FileStore
-from exec_wrapper.stores.live_copies import CURSOR_FILE, decode_cursor, kept_directory
+from exec_wrapper.stores.live_copies import CURSOR_FILE, JournalError, LiveCopies, decode_cursor, kept_directory
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import Change, StoreError, UnsupportedChange
+from tests.listings import fail_listings
 
 
 class DefectiveStore(FileStore):
@@ -203,3 +204,12 @@ def test_a_change_that_a_store_fails_to_capture_is_refused_and_undone(start, err
         replica.write("refused")
     assert replica.state.discard()
     assert replica.last_resort == (2, ["early"])
+
+
+@pytest.mark.parametrize("step", [LiveCopies.sync, LiveCopies.prepare_resume])
+def test_a_directory_that_cannot_be_listed_is_not_left_out(tmp_path, monkeypatch, step):
+    (tmp_path / "data/base").mkdir(parents=True)
+    copies = LiveCopies(tmp_path, {"db": tmp_path / "data"})
+    fail_listings(monkeypatch, tmp_path / "data/base", errno.EIO)
+    with pytest.raises(JournalError, match="data/base: Input/output error"):
+        step(copies, "db")

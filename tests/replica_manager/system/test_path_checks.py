@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.system.path_checks import complete_glob, make_path_checks_strict, raise_unless_absent
+from tests.listings import fail_listings
 
 CHECKS = ("exists", "is_dir", "is_file", "is_socket", "is_symlink")
 
@@ -59,17 +60,6 @@ def test_a_listing_finds_what_pythons_does(strict, tmp_path, pattern):
     assert any(tmp_path.glob(pattern))
     for top in (tmp_path / name for name in (".", "link", "file", "missing", "loop")):
         assert sorted(top.glob(pattern)) == sorted(strict["glob"](top, pattern)), top
-
-
-def fail_listings(monkeypatch, directory, code):
-    scandir = os.scandir
-
-    def failing(path):
-        if path in (directory, str(directory), f"{directory}/"):
-            raise OSError(code, os.strerror(code), str(path))
-        return scandir(path)
-
-    monkeypatch.setattr(os, "scandir", failing)
 
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.EIO, errno.ESTALE])

@@ -2,6 +2,7 @@
 
 import bz2
 import codecs
+import errno
 import gzip
 import io
 import lzma
@@ -14,6 +15,7 @@ import pytest
 
 from exec_wrapper.stores.dumps.errors import DumpError, Notes
 from exec_wrapper.stores.dumps.sources import opened
+from tests.listings import fail_listings
 
 TEXT = "-- MySQL dump 10.13\nINSERT INTO t VALUES ('ü😀\r\n\u2028', '\n');\n"
 DUMP = TEXT.encode()
@@ -99,3 +101,11 @@ def test_a_truncated_container_is_refused(read: Callable[[bytes], bytes], form: 
 def test_another_format_is_named(read: Callable[[bytes], bytes], content: bytes, message: str) -> None:
     with pytest.raises(DumpError, match=message):
         read(content)
+
+
+def test_an_unreadable_directory_may_hold_another_part_of_the_dump(tmp_path, monkeypatch):
+    (tmp_path / "schema.sql").write_bytes(DUMP)
+    (tmp_path / "data").mkdir()
+    fail_listings(monkeypatch, tmp_path / "data", errno.EACCES)
+    with pytest.raises(DumpError, match="Permission denied"), opened(tmp_path, None, Notes()):
+        pass

@@ -1,5 +1,6 @@
 """`--fresh` and `--purge` find a cell's disks wherever they are, and leave the operator's mounts and links in place."""
 
+import errno
 import itertools
 import re
 import shutil
@@ -18,9 +19,11 @@ from replica_manager.deploy.machine.former_state import keep_state, kept_until_r
 from replica_manager.deploy.machine.up import check_start, find_disks, has_served
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.server.domains.disks import find_unused
+from replica_manager.server.storage.clean_stop import ASIDE
 from replica_manager.state.starting import Disks
 from replica_manager.system import mounts
 from replica_manager.system.required_mounts import NotMounted
+from tests.listings import fail_listings
 from tests.replica_manager.deploy.machine.fake_members import FILE, Cell, command
 
 LAYOUTS = {
@@ -261,3 +264,23 @@ def test_a_state_that_was_half_kept_comes_back_whole(tmp_path: Path, monkeypatch
     time = next(site.cell.paths.state_dir.glob(f"{SERVED_MARK}.*")).name.rpartition("-")[2]
     put_back(site.cell.config, time, site.cell.lines.append)
     assert [file.read_text() for file in site.files] == ["old", "old"]
+
+
+def test_a_state_is_not_kept_with_an_incomplete_list_of_its_parts(tmp_path, monkeypatch):
+    site = Site(tmp_path, *LAYOUTS["default"])
+    with monkeypatch.context() as patch:
+        fail_listings(patch, tmp_path / "state/s0/a", errno.EACCES)
+        with pytest.raises(PermissionError):
+            keep_state(site.cell.config, site.cell.lines.append)
+    assert has_served(site.cell.paths)
+    assert sorted(site.holding("old")) == sorted(site.files)
+
+
+@pytest.mark.parametrize("name", [f"s0.g2.{ASIDE}-20270101T000000/work", "lost+found"])
+def test_a_directory_without_parts_need_not_be_readable(tmp_path, monkeypatch, name):
+    site = Site(tmp_path, *LAYOUTS["default"])
+    (closed := tmp_path / "state/s0/a" / name).mkdir(parents=True)
+    with monkeypatch.context() as patch:
+        fail_listings(patch, closed, errno.EACCES)
+        site.replace()
+    site.assert_replaced()

@@ -1,10 +1,12 @@
 """Which control groups there are, and which are whose."""
 
+import errno
+import os
 from pathlib import Path
 
 import pytest
 
-from replica_manager.hypervisor.interface import HypervisorUnavailable
+from replica_manager.hypervisor.interface import HypervisorError, HypervisorUnavailable
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
     Hierarchy,
     missing_controllers,
@@ -116,3 +118,19 @@ def test_the_daemon_hides_hierarchies_before_it_starts() -> None:
     assert "echo $$ > /sys/x/cgroup.procs" in lines
     assert "[ ! -d /run/dbus ] || mount -t tmpfs -o ro no-bus /run/dbus" in lines
     assert lines[-1] == "exec libvirtd -f '/run/my cell/s0/hv/libvirtd.conf' -p '/run/my cell/s0/hv/libvirtd.pid'"
+
+
+@pytest.mark.parametrize(("owner", "call"), [(os, "listdir"), (os, "scandir"), (Path, "read_text")])
+def test_a_container_does_not_count_as_killed_for_lack_of_descriptors(tmp_path: Path, monkeypatch, owner, call) -> None:
+    partition = Partition(tmp_path / "hv", [Hierarchy(tmp_path, frozenset(), True)])
+    (group := partition.directories[0] / "lxc-1-shop.libvirt-lxc").mkdir(parents=True)
+    (group / "cgroup.procs").touch()
+    partition.kill("shop")
+
+    def fail(path):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(path))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, call, fail)
+        with pytest.raises(HypervisorError, match="Too many open files"):
+            partition.kill("shop")

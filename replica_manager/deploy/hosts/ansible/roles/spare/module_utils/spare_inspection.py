@@ -26,7 +26,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
         return {"host": {}}
     await_departure(layout)
     keys, mark = Path(layout["keys_directory"]), Path(layout["bootstrap_mark"])
-    key_files = [path for path in keys.rglob("*") if path.is_file()]
+    key_files = _files_below(keys)
     catalog, cell_file = Path(layout["image_dir"]), Path(layout["cell_file"])
     claims = [path for path in entries(Path(layout["claims_file"]).parent) if path.suffix == ".json"]
     host = {
@@ -114,3 +114,10 @@ def is_scheduled(timer: str) -> bool:
     state = unit_state(timer)
     found = state.get("UnitFileState")
     return found == "masked" or (found == "enabled" and state["ActiveState"] == "active")
+
+
+def _files_below(directory: Path) -> list[Path]:
+    """Unlike `rglob`, fail at a directory that cannot be read. A key that is overlooked would stay on the host."""
+    paths = entries(directory)
+    inner = [file for path in paths if path.is_dir() and not path.is_symlink() for file in _files_below(path)]
+    return [*filter(Path.is_file, paths), *inner]
