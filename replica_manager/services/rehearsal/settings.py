@@ -45,7 +45,7 @@ def with_settings(text: str, settings: Iterable[Setting]) -> str:
     for setting in settings:
         wanted = tomllib.loads(text)
         _assign(wanted, setting)
-        document = tomlkit.parse(text)
+        document = tomlkit.parse(text.removesuffix("\n") + "\n")  # tomlkit would continue an unfinished line.
         _assign(document, setting)
         text = tomlkit.dumps(document)
         if _values(text) != wanted:

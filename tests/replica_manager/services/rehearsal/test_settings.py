@@ -89,3 +89,8 @@ def test_a_file_keeps_its_mode_and_its_link_and_a_concurrent_edit(tmp_path: Path
         replace_content(link, b"old", b"newer")
     assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (b"new", 0o660, True)
     assert sorted(tmp_path.iterdir()) == [file, link]
+
+
+def test_a_table_is_added_after_a_last_line_without_an_end() -> None:
+    edited = with_settings('[[daemon]]\nname = "a"', [Setting(("daemon",), Table((("name", "b"),)), extends=True)])
+    assert edited.split() == ["[[daemon]]", "name", "=", '"a"', "[[daemon]]", "name", "=", '"b"']
