@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.main import run
+from exec_wrapper.python_defaults import keep_guest_defaults
 from exec_wrapper.restoring import after_restore
 from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes
 from rubis_adapter.adapter import RubisAdapter
@@ -139,4 +140,5 @@ def _parser() -> argparse.ArgumentParser:
 
 
 if __name__ == "__main__":
+    keep_guest_defaults()
     sys.exit(main())

@@ -16,6 +16,7 @@ from exec_wrapper.host_link import HostLink, report_failed_start
 from exec_wrapper.links import open_link
 from exec_wrapper.main import USAGE_EXIT_CODE
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
+from exec_wrapper.python_defaults import keep_guest_defaults
 from exec_wrapper.stores.files.selection import with_single_files
 
 
@@ -106,4 +107,5 @@ def _parser() -> argparse.ArgumentParser:
 
 
 if __name__ == "__main__":
+    keep_guest_defaults()
     sys.exit(main())
