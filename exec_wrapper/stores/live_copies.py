@@ -26,6 +26,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from exec_wrapper.stores.files.edits import PATH_BYTES_MAX
 from exec_wrapper.stores.files.selection import Exclusions
 from exec_wrapper.stores.files.tree import closing_descriptor
 from exec_wrapper.stores.journal import JournalError, remove_file, replace_file, sync_directory, write_all
@@ -163,7 +164,8 @@ def _link_tree(source: Path, target: Path, exclusions: Exclusions | None) -> Non
             if stat.S_ISDIR(mode):
                 new.mkdir()
                 new.chmod(stat.S_IMODE(mode))
-                pairs.append((old, new))
+                if len(os.fsencode(old.relative_to(source))) <= PATH_BYTES_MAX:  # No store has deeper paths as state.
+                    pairs.append((old, new))
             elif stat.S_ISLNK(mode):
                 new.symlink_to(os.readlink(old))
             elif stat.S_ISREG(mode):

@@ -146,6 +146,8 @@ class FileTree:
         for directory, children, names in os.walk(self._prefix, onerror=raise_unless_gone):
             inner = directory[len(self._prefix) :]
             children[:] = [name for name in children if not self.exclusions.matches(join(inner, name))]
+            if len(inner) > PATH_BYTES_MAX:  # Like `walk`, stop here. Deeper paths may be too long to list.
+                children.clear()
             logs += [join(inner, name) for name in names if name.endswith(WAL_SUFFIX)]
         return [path for path in logs if not self.exclusions.matches(path)]
 

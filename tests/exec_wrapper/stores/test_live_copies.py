@@ -213,3 +213,15 @@ def test_a_directory_that_cannot_be_listed_is_not_left_out(tmp_path, monkeypatch
     fail_listings(monkeypatch, tmp_path / "data/base", errno.EIO)
     with pytest.raises(JournalError, match="data/base: Input/output error"):
         step(copies, "db")
+
+
+def test_a_path_that_is_too_long_for_the_system_does_not_prevent_a_restart(start) -> None:
+    """The domain has crashed before it could undo the request that made the path."""
+    replica, half = start(), Path(*["x" * 200] * 11)
+    replica.write("early")
+    replica.state.sync()
+    for top in ("outer", "inner"):
+        (replica.live / top / half).mkdir(parents=True)
+    (replica.live / "inner").rename(replica.live / "outer" / half / "inner")
+    replica.restart()
+    assert replica.last_resort == (2, ["early"])
