@@ -23,8 +23,8 @@ def require_supported(image: Image) -> None:
         oldest = "{}.{}.0".format(*OLDEST)
         raise ImageTooOld(
             f"The image {image.image_id} was built by a release before {oldest}, so this release does not boot it.",
-            f"Rebuild it and roll it out with release {oldest}, and upgrade afterwards. Or rebuild it now, and restore "
-            "a backup with `spare restore --fresh`; see docs/reference/images.md.",
+            f"Rebuild it and roll it out with release {oldest}, and upgrade afterwards. Or rebuild it now, and load "
+            "the data from the disks or a backup; see docs/reference/images.md.",
         )
 
 
