@@ -15,6 +15,7 @@ from exec_wrapper.adapters.container.tree import Account, Tree
 from exec_wrapper.adapters.container.view import CONSOLE, View
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http import mounts, process_table
+from exec_wrapper.adapters.http.client_address import PEER
 from exec_wrapper.protocol.description import Description, Process
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 
@@ -145,7 +146,9 @@ class RunningContainer:
         options = f"{environment.get('GUNICORN_CMD_ARGS', '')} {_GUNICORN_OPTIONS}"
         kept = "\t".join("{}={}".format(*item) for item in {**needed, **settings}.items())
         workers = {"WEB_CONCURRENCY": "1"} if environment.get("WEB_CONCURRENCY", "0") != "0" else {}
-        return {**settings, **workers, "GUNICORN_CMD_ARGS": options.strip(), "SPARE_SHIM_KEEPS": kept}
+        # gunicorn and uvicorn believe the forwarded headers only from these peers.
+        proxies = {"FORWARDED_ALLOW_IPS": environment.get("FORWARDED_ALLOW_IPS", f"127.0.0.1,::1,{PEER}")}
+        return {**settings, **workers, **proxies, "GUNICORN_CMD_ARGS": options.strip(), "SPARE_SHIM_KEEPS": kept}
 
     # ── the server ──
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 
 from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, RequestTimeout
+from exec_wrapper.adapters.http.client_address import bind_to_peer, is_from_loopback
 from exec_wrapper.adapters.http.streams import StreamWatch
 from exec_wrapper.links import connect_unix
 from exec_wrapper.protocol.http_messages import (
@@ -100,8 +101,9 @@ class _Connection:
         alarms: Sequence[int],
         watch: StreamWatch | None = None,
     ) -> None:
+        is_remote = bool(output) and not is_from_loopback(bytes(output[0]))
         try:
-            self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
+            self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001), is_remote)
         except OSError as error:
             raise RequestFailed(f"cannot connect to {address}: {error}") from error
         self._socket.setblocking(False)
@@ -187,24 +189,26 @@ class _Connection:
             self._output.clear()
 
 
-def _connect(address: str, timeout_s: float) -> socket.socket:
+def _connect(address: str, timeout_s: float, is_remote: bool = False) -> socket.socket:
     kind, _, place = address.partition(":")
     if kind != "tcp":
         return connect_unix(place, timeout_s)
     host, _, port = place.rpartition(":")
     if host == "127.0.0.1":
-        connection = _connect_loopback(int(port), timeout_s)
+        connection = _connect_loopback(int(port), timeout_s, is_remote)
     else:
         connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
 
 
-def _connect_loopback(port: int, timeout_s: float) -> socket.socket:
+def _connect_loopback(port: int, timeout_s: float, is_remote: bool) -> socket.socket:
     """Avoids the cost of resolving the address. A server on `[::]` or `localhost` may accept only IPv6."""
     connection = socket.socket()
     try:
         connection.settimeout(timeout_s)
+        if is_remote:
+            bind_to_peer(connection)
         connection.connect(("127.0.0.1", port))
     except OSError:
         connection.close()

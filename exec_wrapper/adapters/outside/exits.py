@@ -16,6 +16,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from exec_wrapper.adapters.errors import Parked
+from exec_wrapper.adapters.http.client_address import add_peer
 from exec_wrapper.adapters.outside import addresses
 from exec_wrapper.adapters.outside import execution as executions
 from exec_wrapper.adapters.outside.calls import OpenCall, speak_http
@@ -73,8 +74,9 @@ class ServiceExits:
         self._has_parked = False
         """The processes of a parked request may have sent further calls before they were killed."""
         tcp = addresses.tcp_addresses(description)
-        if tcp:
+        if description.has_own_network:
             require_own_network()
+            add_peer()
         # At the addresses in `greeting`, the server speaks first. At those in `waiting`, the client does.
         greeting: dict[Address, Speak] = {
             Path(description.run_directory, SOCKET_NAME): partial(self._take_mailer, speak_sendmail),
