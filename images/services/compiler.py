@@ -89,6 +89,8 @@ if [ ! -f /usr/share/i18n/locales/{language} ]; then
 fi
 localedef --inputfile={language} --charmap=UTF-8 {language}.UTF-8
 """
+# A daemon's /proc is read-only, so this module fails. cron would then skip every job, and tell only syslog.
+_DISABLE_LOGIN_IDS: Final = "sed -i '/pam_loginuid\\.so/s/^/# Disabled by SPARE: /' /etc/pam.d/*"
 _IS_NAMED_LIKE_FILE: Final = f'case "$directory" in *{"|*".join(SQLITE_ENDINGS)}) true;; *) false;; esac'
 _OWN_STATE: Final = f"""\
 for directory in {{directories}}; do
@@ -207,6 +209,7 @@ def compile_recipe(
             *host_steps(service),
             *outside.steps_before_set_up(service),
             RecipeStep("setting the service up", _SET_UP),
+            *([RecipeStep("letting daemons open sessions", _DISABLE_LOGIN_IDS)] if service.daemon else []),
             *outside.sendmail_steps(service),
             *outside.steps_after_set_up(
                 service, [guest.CONTAINER_ROOT] if service.container else state_directories(service)

@@ -27,7 +27,7 @@ _PR_SET_PDEATHSIG = 1
 _ADDR_NO_RANDOMIZE = 0x40000
 _READ_PERSONALITY = 0xFFFFFFFF
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_GUEST_ENVIRONMENT = {"PATH": _PATH, "LANG": "C.UTF-8", "TZ": "UTC"}
+_GUEST_ENVIRONMENT = {"PATH": _PATH, "LANG": "C.UTF-8"}
 _CONTAINER_ENVIRONMENT = {"PATH": _PATH, "HOSTNAME": "localhost"}
 
 
@@ -45,6 +45,7 @@ class Launcher:
         is_database = isinstance(spec, Process) and spec.is_database
         plain = {
             **(_CONTAINER_ENVIRONMENT if container else _GUEST_ENVIRONMENT),
+            **({"TZ": "UTC"} if is_database else {}),  # Other programs go by the image's zone.
             **description.environment,
             **(container.spec.environment if container else {}),
             **self._secrets({} if is_database else description.secret_environment),
