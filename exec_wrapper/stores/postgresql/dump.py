@@ -29,6 +29,7 @@ _DUMMY_VIEW = code_pattern(rb"CREATE OR REPLACE VIEW\b")
 _PUBLIC_SCHEMA = code_pattern(rb'CREATE SCHEMA (public|"public")\s*;')
 _NO_CONTENT = code_pattern(rb"(SET|RESET|BEGIN|START|COMMIT|END|SELECT (pg_catalog\.)?set_config)\b")
 _COPY = code_pattern(rb"COPY\b")
+_TABLE_OWNER = code_pattern(rb"ALTER TABLE (?:ONLY )?(%s(?:\.%s)?) OWNER TO (%s)\s*;" % ((NAME,) * 3))
 _CONNECT = re.compile(rb"\\(?:c|connect)\s+(?:-reuse-previous=on\s+)?(\S.*?)\s*")
 _ENCODING = re.compile(rb"\\encoding\s+(\w+)\s*")
 _HARMLESS_COMMAND = re.compile(rb"\\((un)?restrict|echo|timing|set\s+(ON_ERROR_STOP|QUIET|VERBOSITY))\b[^\\`]*")
@@ -106,12 +107,17 @@ class _Loader:
         self._filled: set[bytes] = set()
         self._settings: list[tuple[bytes | None, Piece, re.Match[bytes]]] = []
         """The statements that match `_DATABASE_SETTING`, each with the database in whose part of the script it is."""
+        self._own_tables: list[str] = []
+        """The tables whose former owner has the name of the service's user."""
+        self._names_version = False
+        """Whether it has the comment "Dumped by". `pg_dump` always writes that, and a cell removes it."""
         connection.notices = deque(maxlen=NOTES_MAX)
 
     def run(self) -> None:
         for piece in self._pieces:
             if piece.kind is Kind.COMMENT:
                 self._ending.see_comment(piece.text)
+                self._names_version |= piece.text.startswith(b"-- Dumped by ")
             elif piece.kind is Kind.COMMAND:
                 self._obey(piece)
             elif piece.kind is Kind.STATEMENT and (found := _DATABASE_SETTING.match(piece.code)):
@@ -122,7 +128,32 @@ class _Loader:
         if self._connection.get_transaction_status() != TRANSACTION_STATUS_IDLE:
             self._ending.open("transaction", "its last transaction has no COMMIT")
         self._ending.require_complete()
+        self._require_same_policies()
         self._apply_settings()
+
+    def _require_same_policies(self) -> None:
+        """Refuse a table whose policies may have bound the application, but would exempt it as the new owner.
+
+        Forcing them would hide rows from an application that was the owner before, and a dump does not say who it was.
+        """
+        if self._ending.maker == "pg_dump" and not self._names_version:  # In a cell, the service has owned all tables.
+            return
+        with self._connection.cursor() as cursor:
+            cursor.execute(_EXEMPTING_THEIR_OWNER, [self._own_tables])
+            for (table,) in cursor:
+                name, user = shown(table.encode()), self._connection.info.user
+                raise DumpError(
+                    f"table {name} has row security, from which {user} would be exempt as its new owner",
+                    f"If the policies apply to the application, add `ALTER TABLE {name} FORCE ROW LEVEL SECURITY;` to"
+                    f" the dump, or run it before you dump. If they do not, add `ALTER TABLE {name} OWNER TO"
+                    f" {quote_ident(user, self._connection)};` to the dump. Do so for every such table.",
+                )
+
+    def _note_owner(self, statement: Piece) -> None:
+        if found := _TABLE_OWNER.match(statement.code):
+            table, owner = (statement.text[slice(*found.span(group))].decode(errors="ignore") for group in (1, 2))
+            if (owner[1:-1] if owner.startswith('"') else owner.lower()) == self._connection.info.user:
+                self._own_tables.append(table)
 
     def _obey(self, command: Piece) -> None:
         if found := _CONNECT.fullmatch(command.text):
@@ -163,6 +194,7 @@ class _Loader:
     def _is_left_out(self, statement: Piece) -> bool:
         code = statement.code
         if OF_INSTALLATION.match(code):
+            self._note_owner(statement)
             for locale in _LOCALE.finditer(code):
                 self._note_locale(shown(statement.text[slice(*locale.span(1))]))
             return True

@@ -13,6 +13,7 @@ import pytest
 
 from exec_wrapper.stores.dumps.errors import DumpError
 from exec_wrapper.stores.postgresql.dump import load_dump
+from exec_wrapper.stores.postgresql.store import make_store
 from exec_wrapper.stores.sql_servers import OWN_RELEASE, POSTGRESQL_PROGRAMS
 from tests.exec_wrapper.database_servers import DATABASE, USER, database_server
 
@@ -53,15 +54,19 @@ SELECT body, raw::text, story(), obj_description('post'::regclass), (TABLE bodie
     (SELECT array_agg(definition) FROM pg_rules WHERE tablename = 'post')
 FROM post
 """
+TENANTS = """
+CREATE TABLE "Own;Rows" (tenant int); INSERT INTO "Own;Rows" VALUES (1), (2);
+ALTER TABLE "Own;Rows" ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON "Own;Rows" USING (tenant = 1);
+"""
 TABLE = b"CREATE TABLE t (word varchar(3));\n"
 
 
 class Server:
     def __init__(self, options: dict[str, str], directory: Path) -> None:
-        self._options, self.path = options, directory / "dump"
+        self.options, self.path = options, directory / "dump"
 
     def run(self, statement: str, database: str = DATABASE) -> Any:
-        with closing(psycopg2.connect(host=self._options["socket_directory"], user="root", dbname=database)) as link:
+        with closing(psycopg2.connect(host=self.options["socket_directory"], user="root", dbname=database)) as link:
             link.autocommit = True
             cursor = link.cursor()
             cursor.execute(statement)
@@ -70,7 +75,7 @@ class Server:
     def dump(self, command: str) -> Path:
         shutil.rmtree(self.path) if self.path.is_dir() else self.path.unlink(missing_ok=True)
         program, *options = command.split()
-        address = ["--host", self._options["socket_directory"], "--username=root", "--no-sync", "--file", self.path]
+        address = ["--host", self.options["socket_directory"], "--username=root", "--no-sync", "--file", self.path]
         subprocess.run([f"{POSTGRESQL_PROGRAMS}/{program}", *address, *options], check=True)
         return self.path
 
@@ -79,7 +84,7 @@ class Server:
         path = dump if isinstance(dump, Path) else self.path.with_name("given")
         if isinstance(dump, bytes):
             path.write_bytes(dump)
-        load_dump(path, self._options["socket_directory"], DATABASE, USER)
+        load_dump(path, self.options["socket_directory"], DATABASE, USER)
 
     def assert_equals_source(self) -> None:
         [row] = self.run(CONTENT)
@@ -125,6 +130,33 @@ def test_the_settings_of_the_loaded_database_apply_and_all_others_are_named(
     assert server.run("SHOW lock_timeout") == [("77s",)]
     for name in ("deadlock_timeout", "jit", "log_statement", "geqo"):
         assert f"the setting {name} is left out" in caplog.text
+
+
+@pytest.mark.parametrize("options", ["", "--no-owner", "--format=custom", "--use-set-session-authorization"])
+def test_a_policy_still_applies_to_the_application_or_the_dump_is_refused(server: Server, options: str) -> None:
+    server.run("DROP DATABASE IF EXISTS tenants")
+    server.run("CREATE DATABASE tenants")
+    server.run(TENANTS, "tenants")
+    with pytest.raises(DumpError, match=r'(?s)table public."Own;Rows" has row security.*FORCE ROW LEVEL SECURITY'):
+        server.load(server.dump(f"pg_dump tenants {options}"))
+    server.run('ALTER TABLE "Own;Rows" FORCE ROW LEVEL SECURITY', "tenants")
+    server.load(server.dump(f"pg_dump tenants {options}"))
+    assert server.run('TABLE "Own;Rows"') == [(1,), (2,)]
+    assert server.run(f'SET ROLE "{USER}"; TABLE "Own;Rows"') == [(1,)]
+
+
+def test_an_application_that_has_owned_its_table_stays_exempt_from_the_policies(server: Server) -> None:
+    policy = TENANTS.encode()
+    with pytest.raises(DumpError, match="has row security"):
+        server.load(policy)
+    server.load(policy + f'ALTER TABLE public."Own;Rows" OWNER TO "{USER}";'.encode())
+    assert server.run(f'SET ROLE "{USER}"; TABLE "Own;Rows"') == [(1,), (2,)]
+    with closing(make_store("postgresql", server.options)) as store:  # So does that of a cell's own dump.
+        store.open()
+        store.dump(own := server.path.with_name("own"))
+        store.load(own)
+    assert server.run(f'SET ROLE "{USER}"; TABLE "Own;Rows"') == [(1,), (2,)]
+    server.run("DROP SCHEMA spare_capture CASCADE")
 
 
 def test_a_compressed_archive_loads_but_not_if_it_is_cut_or_too_new(server: Server) -> None:
