@@ -24,6 +24,9 @@ ThreadLocal = _thread._local
 
 _WATCHERS = {
     "anyio.to_thread": ("_spare_executors", "watch_run_sync"),
+    "celery.backends.redis": ("_spare_celery", "poll_for_results"),
+    "celery.events.dispatcher": ("_spare_celery", "send_no_events"),
+    "celery.worker.consumer": ("_spare_celery", "work_alone"),
     "concurrent.futures.interpreter": ("_spare_executors", "watch_interpreters"),
     "concurrent.futures.thread": ("_spare_executors", "watch_futures"),
     "eventlet.hubs.hub": ("_spare_greenlets", "watch_eventlet"),

@@ -27,12 +27,14 @@ _REFUSED = (
     # The log does not have the whole state of a consumer group, and a snapshot has no expiry times of fields.
     b"XGROUP XREADGROUP XACK XCLAIM XAUTOCLAIM XPENDING "
     b"HEXPIRE HEXPIREAT HPEXPIRE HPEXPIREAT HGETEX HSETEX "
+    # Which connections are subscribed differs between replicas.
+    b"PUBLISH SPUBLISH PUBSUB "
     # These describe the server, and scripts could call them.
     b"INFO LASTSAVE COMMAND CLUSTER LOLWUT"
 )
 """Refused in scripts too. Outside of scripts, any command that is neither about data nor answered here is refused."""
 _REFUSED_NAMES = frozenset(_REFUSED.split())
-_PASSED = (b"PING", b"ECHO", b"TIME", b"PUBLISH")
+_PASSED = (b"PING", b"ECHO", b"TIME")
 _SETS = (b"SMEMBERS", b"SINTER", b"SUNION", b"SDIFF", b"SPOP")
 _ORDERED = frozenset(
     [
@@ -97,7 +99,6 @@ class Session:
         self._queue: list[Command] | None = None
         self._is_queue_invalid = False
         self._watcher: Connection | None = None
-        self._channels: dict[bytes, dict[bytes, None]] = {b"": {}, b"p": {}}
         self.has_quit = False
 
     @property
@@ -180,8 +181,6 @@ class Session:
     # ── data ──
 
     def _run_plain(self, *command: bytes) -> bytes:
-        if command[0] == b"PUBLISH":  # A paused server would hold it back.
-            return encode(0)
         reply: bytes = self._run(command, command, self._protocol)
         return reply
 
@@ -342,21 +341,6 @@ class Session:
 
     def _on_wait(self, *_: bytes) -> bytes:
         return encode(0)
-
-    def _on_subscribe(self, name: bytes, *channels: bytes) -> bytes:
-        """Confirm, but never deliver: which connections are subscribed differs between replicas."""
-        kind = name.lower()
-        own, replies = self._channels[b"p" if kind.startswith(b"p") else b""], []
-        for channel in channels or list(own) or [b""]:
-            if b"unsub" in kind:
-                own.pop(channel, None)
-            else:
-                own[channel] = None
-            reply = encode([kind, channel or None, sum(map(len, self._channels.values()))], self._protocol)
-            replies.append(reply if self._protocol == 2 else b">" + reply[1:])
-        return b"".join(replies)
-
-    _on_psubscribe = _on_unsubscribe = _on_punsubscribe = _on_subscribe
 
 
 def _with_prelude(script: bytes) -> bytes:

@@ -137,7 +137,7 @@ def test_lanes_read_with_their_own_time_and_seed_and_cannot_write(shim_library: 
         assert site.execute(f"{client}.sadd('s', *range(1000)), {client}.set('gone', 1, pxat=2)").update
         for expression in ("time()", "srandmember('s', 3)"):
             assert len(set(site.assert_reads_like_execute(f"{client}.{expression}"))) == lanes.LANES
-        site.assert_reads_like_execute(f"{client}.pipeline().get('gone').publish('a', 'b').keys().execute()")
+        site.assert_reads_like_execute(f"{client}.pipeline().get('gone').keys().execute()")
         for expression in (
             "spop('s')",
             "pipeline().get('a').incr('n').execute()",

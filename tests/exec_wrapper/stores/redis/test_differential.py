@@ -47,7 +47,7 @@ XADD $X * $M $V; XADD $X MAXLEN ~ 3 * $M $V; XADD $X MAXLEN ~ 1 LIMIT 2 * limit 
 XTRIM $X MINID ~ $A LIMIT 1; XRANGE $X - +; XDEL $X $I; XADD $X NOMKSTREAM MINID $A * a b
 PFADD $P $MM; PFCOUNT $P; PFCOUNT $P $P; PFMERGE $P $P; GEOADD $G $F $F $M
 GEOSEARCH $G FROMLONLAT 0 0 BYRADIUS 900 km ASC
-PING; PUBLISH $M $V; GET; SELECT 0; SELECT 1; SELECT 15; SELECT 16
+PING; GET; SELECT 0; SELECT 1; SELECT 15; SELECT 16
 EVAL return(redis.call('incrby',KEYS[1],#ARGV)) 1 $T $M; EVAL return{redis.pcall('lpush',ARGV[1],1)} 0 $K
 EVAL redis.call('set',KEYS[1],redis.call('time')[2],'px',ARGV[1])return(redis.call('pttl',KEYS[2])) 2 $T $K $D
 EVAL_RO return(redis.call('exists',KEYS[1])) 1 $K

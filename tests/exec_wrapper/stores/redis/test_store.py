@@ -79,10 +79,6 @@ def test_a_real_client_works(one: Instance, protocol: int) -> None:
         assert client.time() == (NOW_US // SECOND_US, 0)
         with client.lock("lock", timeout=5):
             assert client.pttl("lock") == 5000
-        with client.pubsub() as subscriber:
-            subscriber.subscribe("news")
-            assert subscriber.get_message(timeout=5)["type"] == "subscribe"
-            assert client.publish("news", "hello") == 0
     assert one.run("KEYS *") == []
 
 
