@@ -4,9 +4,12 @@ A server that resumes starts from its former data directory, so it writes its fi
 power cut. Otherwise it starts from an empty database: its data directory is copied from a template, which the first
 start creates. The content then comes from the service's snapshot and journal.
 
-The servers listen on a Unix socket and have no passwords. `root` administers them; `user` owns the database. With a
-`port`, the shim also brings them TCP connections (preload/database_port.c), on which `user` logs in with any password.
-That user is never an administrator, whatever its name, because an administrator could write outside the store.
+The servers listen on a Unix socket. `root` administers them; `user` owns the database. With a `port`, the shim also
+brings them TCP connections (preload/database_port.c), on which `user` logs in. That user is never an administrator,
+whatever its name, because an administrator could write outside the store.
+
+With a `password_file`, every login of `user` needs that password; without one, the servers check none. The password
+belongs to the template and not to the state, so SQL cannot change it.
 """
 
 import os
@@ -15,6 +18,7 @@ import shlex
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Directory, Process, StoreSpec
@@ -27,6 +31,8 @@ POSTGRESQL_PROGRAMS = _POSTGRESQL_PROGRAMS[OWN_RELEASE]
 DEFAULT_LOCALE = "C.UTF-8"
 """That of a PostgreSQL database whose description or state names none."""
 _PORT_VARIABLE = "SPARE_SHIM_PORT"
+PASSWORD_VARIABLE = "SPARE_STORE_PASSWORD"  # noqa: S105 - its name
+"""Has the content of `password_file` for a store's process."""
 _ROOT_STAND_IN = "Root"
 """The ordinary account that a login as `root` gets at a TCP port. The shim knows this name too."""
 
@@ -90,6 +96,8 @@ _MARIADB_11_REQUIRED = {
     "binlog-large-commit-threshold": str(2**64 - 1),
     "slave-connections-needed-for-purge": "0",
 }
+_MARIADB_KEEPS_PASSWORDS = ("--plugin-load-add=simple_password_check", "--simple-password-check-minimal-length=1000")
+"""SET PASSWORD needs no privilege, and would reach only the replicas that execute it. This policy rejects it."""
 _MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-")
 """The options that also apply when a data directory is initialized."""
 POSTGRESQL_DEFAULTS = {
@@ -145,6 +153,17 @@ _LOAD_TIME_ZONES = """
   %s <zones.sql
   rm zones.sql"""
 
+# The password is in no argument, which other users could read, and in no quoted text. A failure must not print it.
+_PROTECT_MARIADB_USERS = """
+  hex=$(printf %s "${variable}" | od -An -v -tx1 | tr -d ' \\n')
+  {{ echo 'FLUSH PRIVILEGES;'; printf {statement} {accounts}; }} | {bootstrap} >/dev/null 2>&1"""
+_ALTER_MARIADB_USER = (
+    "EXECUTE IMMEDIATE CONCAT('ALTER USER `%s`@localhost IDENTIFIED BY PASSWORD ', QUOTE(PASSWORD(x'%s')));\\n"
+)
+_PROTECT_POSTGRESQL_USER = """
+  hash=$(printf %s "${variable}"{user} | md5sum | cut -d' ' -f1)
+  printf 'ALTER ROLE "%s" PASSWORD $$md5%s$$\\n' {user} "$hash" | {single_user} >/dev/null"""
+
 
 def mariadb_server(
     database: str,
@@ -156,6 +175,7 @@ def mariadb_server(
     *,
     port: int = 0,
     has_time_zones: bool = False,
+    password_file: str = "",
 ) -> tuple[Process, StoreSpec]:
     """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
 
@@ -177,7 +197,8 @@ def mariadb_server(
     socket = socket_directory + "/mysqld.sock"
     statements = ["FLUSH PRIVILEGES;", f"CREATE DATABASE `{database}`;"]
     only_this = database.replace("_", "\\_")  # In a grant, the name is a pattern.
-    for name in sorted({user, _ROOT_STAND_IN if port else user}):
+    names = sorted({user, _ROOT_STAND_IN if port else user})
+    for name in names:
         account = f"'{name}'@localhost"
         statements += [
             f"CREATE OR REPLACE USER {account} IDENTIFIED VIA unix_socket OR mysql_native_password USING '';",
@@ -188,24 +209,34 @@ def mariadb_server(
     # Use a private tmpdir: a starting server deletes all temporary tables there, even those of other servers.
     common = ["--no-defaults", f"--datadir={directory}/new", "--tmpdir=" + directory, *lasting]
     common += ["--innodb-fast-shutdown=1", "--debug-no-sync=on"]
+    bootstrap = ["/usr/sbin/mariadbd", *common, "--bootstrap"]
     initialize = "{} >/dev/null\n  {}".format(
         shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
-        _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
+        _piped(statements, bootstrap),
     )
+    if password_file:
+        initialize += _PROTECT_MARIADB_USERS.format(
+            variable=PASSWORD_VARIABLE,
+            statement=shlex.quote(_ALTER_MARIADB_USER),
+            accounts=" ".join(f'{name} "$hex"' for name in names),
+            bootstrap=shlex.join(bootstrap),
+        )
     if has_time_zones:
-        initialize += _LOAD_TIME_ZONES % shlex.join(["/usr/sbin/mariadbd", *common, "--bootstrap"])
+        initialize += _LOAD_TIME_ZONES % shlex.join(bootstrap)
     paths = [f"--datadir={directory}/data", "--tmpdir=" + directory, "--socket=" + socket, "--pid-file=mariadb.pid"]
     process = Process(
         name="mariadb",
-        command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options],
+        command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options, *_MARIADB_KEEPS_PASSWORDS],
         user="mysql",
         environment={_PORT_VARIABLE: str(port), "SPARE_SHIM_ACCOUNT": user} if port else {},
+        secret_environment=password_variables(password_file),
         directories=[Directory(directory, "mysql", 0o700), Directory(socket_directory, "mysql")],
         prepare_command=reset_command(directory, initialize),
         ready_address="unix:" + socket,
         is_database=True,
     )
     store_options = {"socket": socket, "database": database, "user": user, "data_directory": directory + "/data"}
+    store_options |= {"password_file": password_file} if password_file else {}
     return process, StoreSpec("mariadb", "mariadb", store_options)
 
 
@@ -220,6 +251,7 @@ def postgresql_server(
     authentication: str = "peer map=local",
     locale: str = DEFAULT_LOCALE,
     port: int = 0,
+    password_file: str = "",
 ) -> tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
@@ -244,8 +276,10 @@ def postgresql_server(
         # Renaming saves a copy of the system catalogs, which every start would have to copy again.
         statements.append(f'ALTER DATABASE postgres RENAME TO "{database}"')
     rules = ["local all all " + authentication]
+    if password_file or port:
+        # A challenge would draw from the request's random stream, on only those replicas that have to connect.
+        rules.insert(0, f'local all "{user}" {"password" if password_file else "trust"}')
     if port:
-        rules.insert(0, f'local all "{user}" trust')
         # Large objects are the only data that a user can store in another's database.
         statements.append("REVOKE ALL ON FUNCTION lo_creat, lo_create, lo_from_bytea FROM PUBLIC")
         if database != "postgres":  # Entry points connect to it to see whether the server is ready.
@@ -267,12 +301,17 @@ def postgresql_server(
             _piped(["local /^(.*)$ \\1", f'local root "{user}"'], ["cat"]) + " >new/pg_ident.conf",
         ]
     )
+    if password_file:
+        initialize += _PROTECT_POSTGRESQL_USER.format(
+            variable=PASSWORD_VARIABLE, user=user, single_user=shlex.join(single_user)
+        )
     locks = [socket_directory + "/.s.PGSQL.5432.lock", directory + "/data/postmaster.pid"]
     process = Process(
         name="postgresql",
         command=[postgres, "-D", directory + "/data", *options],
         user="postgres",
         environment={_PORT_VARIABLE: str(port)} if port else {},
+        secret_environment=password_variables(password_file),
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
         prepare_command=reset_command(directory, initialize) + locks,
         ready_command=[programs + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
@@ -281,7 +320,18 @@ def postgresql_server(
         is_database=True,
     )
     store_options = {"socket_directory": socket_directory, "database": database, "user": user}
+    store_options |= {"password_file": password_file} if password_file else {}
     return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
+
+
+def password_variables(password_file: str) -> dict[str, str]:
+    """Return the `secret_environment` of a store's process."""
+    return {PASSWORD_VARIABLE: password_file} if password_file else {}
+
+
+def read_password(options: Mapping[str, Any]) -> str:
+    """Return the password with which a store logs in as its `user`, or an empty one."""
+    return Path(options["password_file"]).read_bytes().decode() if "password_file" in options else ""
 
 
 def tcp_ports(processes: list[Process]) -> list[int]:

@@ -4,6 +4,7 @@ import os
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -289,12 +290,16 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
 def _with_redis(description: guest.Description, preset: Redis, release: str) -> guest.Description:
     """Add the store, its processes, its client, and the job that deletes expired keys."""
     name = _REDIS_NAMES[release]
-    processes, store = redis.redis_server(f"/usr/bin/{name}-server", name, code_directory=GUEST_ROOT)
+    processes, store = redis.redis_server(
+        f"/usr/bin/{name}-server", name, code_directory=GUEST_ROOT, password_file=_password_file(preset)
+    )
     client = guest.Command(REDIS_COMMAND, [f"/usr/bin/{name}-cli", "-e"], SERVICE_USER)
+    for_client = {"REDISCLI_AUTH": preset.password} if preset.password else {}
     expiry = guest.Periodic("redis-expiry", preset.expire_every_s, command=[REDIS_COMMAND, redis.EXPIRE])
     return replace(
         description,
         environment={"REDIS_URL": f"redis://{redis.HOST}:{redis.PORT}/0", **description.environment},
+        secret_environment={**for_client, **description.secret_environment},
         processes=[*processes, *description.processes],
         stores=[*description.stores, store],
         commands=[*description.commands, client],
@@ -338,8 +343,14 @@ def database_server(
         return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release, locale=database.locale)
     user, port = database.user or SERVICE_USER, tcp_port(kind, database, has_container)
     if kind == "postgresql":
-        return postgresql_server(database.database, user, settings, release=release, locale=database.locale, port=port)
-    return mariadb_server(database.database, user, settings, release=release, port=port, has_time_zones=has_container)
+        server = partial(postgresql_server, locale=database.locale)
+    else:
+        server = partial(mariadb_server, has_time_zones=has_container)
+    return server(database.database, user, settings, release=release, port=port, password_file=_password_file(database))
+
+
+def _password_file(store: Database | Redis) -> str:
+    return f"{SECRETS_DIRECTORY}/{store.password}" if store.password else ""
 
 
 def file_endings(service: ServiceDescription | None = None) -> tuple[str, ...]:

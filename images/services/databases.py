@@ -20,9 +20,13 @@ _CLIENTS: Final = {
 _CLIENT_ARRAYS: Final = {"mariadb": "mysql", "postgresql": "psql"}
 """Scripts for the official images run `"${psql[@]}"`. Without the array, that would succeed and do nothing."""
 _ANY_PASSWORD: Final = "unchecked"  # noqa: S105 - for scripts that pass one on
+_PASSWORD_VARIABLES: Final = {
+    "mariadb": ("MYSQL_PWD", "MYSQL_PASSWORD", "MYSQL_ROOT_PASSWORD", "MARIADB_PASSWORD", "MARIADB_ROOT_PASSWORD"),
+    "postgresql": ("PGPASSWORD", "POSTGRES_PASSWORD"),
+}
 _FAILURE: Final = (
     "E: {script} has failed; see the error above. The database and its user already exist, and the script has only that"
-    " user's rights: remove any statement that creates databases or accounts, or that needs a superuser"
+    " user's rights: remove any statement that creates databases or accounts, sets a password, or needs a superuser"
 )
 
 
@@ -34,7 +38,7 @@ def sql_databases(service: ServiceDescription) -> dict[str, Database]:
 
 def tcp_port(kind: str, database: Database, has_container: bool = False) -> int:
     """Return the port of a server at `ADDRESS`, or 0 if it has only its Unix socket."""
-    is_needed = has_container or database.host or database.user or database.init
+    is_needed = has_container or database.host or database.user or database.password or database.init
     return database.port or (_USUAL_PORTS[kind] if is_needed else 0)
 
 
@@ -63,7 +67,8 @@ def script_steps(service: ServiceDescription, directory: str = _SCRIPTS) -> Iter
             action = '. "$0"' if script.endswith(".sh") else load
             command = shlex.join(["bash", "-e", "-o", "pipefail", "-c", f"{client}; {action}", path])
             run = f"{command} || {{ echo {shlex.quote(_FAILURE.format(script=script))}; exit 1; }}"
-            variables, secrets = script_variables(kind, database), database.init_secret_environment
+            passwords = dict.fromkeys(_PASSWORD_VARIABLES[kind], database.password) if database.password else {}
+            variables, secrets = script_variables(kind, database), {**passwords, **database.init_secret_environment}
             yield guest.Step(f"running {script}", run, SERVICE_USER, variables, secret_environment=secrets)
 
 

@@ -242,7 +242,7 @@ class Replies(Struct, frozen=True):
 
 
 class Database(Struct, frozen=True):
-    """Preset: a database server on its default Unix socket. `SERVICE_USER` logs in without a password."""
+    """Preset: a database server on its default Unix socket."""
 
     database: SqlName
     settings: dict[SettingName, DatabaseSetting] = {}
@@ -252,7 +252,9 @@ class Database(Struct, frozen=True):
     locale: str = "C.UTF-8"
     """PostgreSQL only: the database's LC_COLLATE and LC_CTYPE. A state loads only under the locale that it has."""
     user: SqlName | None = None
-    """The owner of the database, who logs in with any password. If None, it is `SERVICE_USER`."""
+    """The owner of the database. If None, it is `SERVICE_USER`."""
+    password: Identifier | None = None
+    """The file in `secrets/` with the password of `user`. If None, the server checks no password."""
     host: HostName | None = None
     """A name under which the application reaches the server."""
     port: Port | None = None
@@ -264,11 +266,13 @@ class Database(Struct, frozen=True):
 
 
 class Redis(Struct, frozen=True):
-    """Preset: Redis at 127.0.0.1:6379, without a password. With the release `trixie`, the server is Valkey."""
+    """Preset: Redis at 127.0.0.1:6379. With the release `trixie`, the server is Valkey."""
 
     expire_every_s: Annotated[int, Meta(ge=1, le=86400)] = 60
     """How often expired keys are deleted. The service never sees them, so this only frees their memory."""
     host: HostName | None = None
+    """As in `Database`."""
+    password: Identifier | None = None
     """As in `Database`."""
 
 
@@ -524,10 +528,12 @@ class ServiceDescription(Struct, frozen=True):
 
     @property
     def secret_variables(self) -> dict[tuple[str | int, ...], str]:
-        """The file of each secret variable in any section, by its place. The last item of that is the variable."""
+        """The file of each secret variable and password, by its place. The last item of that is the name."""
         tables = {(*at, "secret_environment"): one.secret_environment for at, one in self.variable_owners.items()}
         for kind, database in (("mariadb", self.mariadb), ("postgresql", self.postgresql)):
             tables[kind, "init_secret_environment"] = database.init_secret_environment if database else {}
+        for kind, store in (("mariadb", self.mariadb), ("postgresql", self.postgresql), ("redis", self.redis)):
+            tables[kind,] = {"password": store.password} if store and store.password else {}
         return {(*at, variable): name for at, table in tables.items() for variable, name in table.items()}
 
     @property

@@ -71,7 +71,7 @@ def _check_secret_environment(service: ServiceDescription, directory: Path, repo
     owners = service.variable_owners
     for path, name in service.secret_variables.items():
         variable, file = path[-1], directory / SECRETS_DIRECTORY_NAME / name
-        if path[:-2] in owners and variable in owners[path[:-2]].environment:
+        if path[-2] == "secret_environment" and variable in owners[path[:-2]].environment:
             report.error(path, f"{variable} is in `environment` too", "remove it there")
         elif name == FRONT_KEY and service.served_database:
             report.error(path, f"{FRONT_KEY} never enters the image", "name another secret")

@@ -503,9 +503,9 @@ def check_java(service: ServiceDescription, report: Report) -> None:
 
 
 def check_database_access(service: ServiceDescription, directory: Path, report: Report) -> None:
-    """Report what is wrong with `user`, `host`, `port` and `init`. `directory` has the description."""
+    """Report what is wrong with `user`, `password`, `host`, `port` and `init`. `directory` has the description."""
     if service.served_database:
-        for key in ("user", "host", "port", "init"):
+        for key in ("user", "password", "host", "port", "init"):
             if getattr(service.postgresql, key):
                 report.error(("postgresql", key), "does not apply with serve = true", "remove it")
         return

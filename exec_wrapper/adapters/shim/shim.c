@@ -77,6 +77,7 @@
 #include "preload/sql.c"
 #include "preload/temporary.c"
 #include "preload/privacy.c"
+#include "preload/passwords.c"
 #include "preload/queries.c"
 #include "preload/sessions.c"
 #include "preload/notifications.c"

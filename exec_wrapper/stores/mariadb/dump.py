@@ -104,7 +104,7 @@ class _Warning(NamedTuple):
     message: str
 
 
-def load_dump(path: Path, socket: str, database: str, user: str) -> None:
+def load_dump(path: Path, socket: str, database: str, user: str, password: str = "") -> None:
     """Execute the dump at `path` as `user` in `database`, which must be empty.
 
     Raises:
@@ -113,7 +113,9 @@ def load_dump(path: Path, socket: str, database: str, user: str) -> None:
     """
     notes = Notes()
     options = {"charset": "utf8mb4", "use_unicode": False, "conv": {}, "client_flag": CLIENT.MULTI_STATEMENTS}
-    connection = pymysql.connect(unix_socket=socket, user=user, database=database, autocommit=True, **options)
+    connection = pymysql.connect(
+        unix_socket=socket, user=user, password=password.encode(), database=database, autocommit=True, **options
+    )
     with closing(connection), opened(path, None, notes) as script:
         _Loader(connection, script, notes).run()
 

@@ -49,6 +49,7 @@ from exec_wrapper.stores.mariadb.history import History, row_versions
 from exec_wrapper.stores.mariadb.watch import TableWatch
 from exec_wrapper.stores.sql_dumps import output_of
 from exec_wrapper.stores.sql_records import SCHEMA_CHANGE_BYTES_MAX, batches, limit_schema_change, text
+from exec_wrapper.stores.sql_servers import read_password
 from exec_wrapper.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 
 _MARKED_LOG_BYTES_MAX = 128 << 20
@@ -66,7 +67,7 @@ _DEPENDS_ON_SESSION = (
 
 def make_store(name: str, options: Mapping[str, Any]) -> "MariaDbStore":
     """Return the store that `sql_servers.mariadb_server` describes."""
-    return MariaDbStore(name, options["socket"], options["database"], options["user"])
+    return MariaDbStore(name, options["socket"], options["database"], options["user"], read_password(options))
 
 
 class MariaDbStore:
@@ -74,11 +75,12 @@ class MariaDbStore:
 
     kept_sessions: Collection[int] = ()
 
-    def __init__(self, name: str, socket: str, database: str, user: str) -> None:
+    def __init__(self, name: str, socket: str, database: str, user: str, password: str = "") -> None:
         self.name = name
         self._socket = socket
         self._database = database
         self._user = user
+        self._password = password
         self._file_layout = DEFAULT_LAYOUT
         self._opened: tuple[Connection, TableWatch, History] | None = None
         self._tracked: _Tracker | None = None
@@ -203,7 +205,7 @@ class MariaDbStore:
     def load(self, path: Path) -> None:
         """See `Store`. The dump runs with the rights of the service's account."""
         with self._replacing():
-            load_dump(path, self._socket, self._database, self._user)
+            load_dump(path, self._socket, self._database, self._user, self._password)
 
     def _connect(self) -> tuple[Connection, TableWatch, History]:
         self.close()

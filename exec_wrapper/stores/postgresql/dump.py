@@ -45,6 +45,12 @@ _FILL_SEARCH_PATH = """
     ), false) WHERE pg_catalog.current_setting('search_path') IN ('', '""')
 """
 
+_EXEMPTING_THEIR_OWNER = b"""
+    SELECT oid::pg_catalog.regclass::text FROM pg_catalog.pg_class WHERE relrowsecurity AND NOT relforcerowsecurity
+    AND NOT EXISTS (SELECT FROM pg_catalog.unnest(%s::text[]) own (name) WHERE pg_catalog.to_regclass(name) = oid)
+    ORDER BY 1 LIMIT 1
+"""
+
 _UTF8 = "Dump again with `pg_dump --encoding=UTF8 --file=FILE`, and do not edit the file."
 _NO_SCHEMA = (
     "A dump replaces the whole database, so it must create all that it uses. Dump without --data-only, -t or -n."
@@ -68,7 +74,7 @@ _REMEDIES = {
 _ANY_REMEDY = "Change this statement, or its object in the source database, so that the image's PostgreSQL accepts it."
 
 
-def load_dump(path: Path, socket_directory: str, database: str, user: str) -> None:
+def load_dump(path: Path, socket_directory: str, database: str, user: str, password: str = "") -> None:
     """Execute the dump at `path` as `user` in `database`, which must be empty except for the schema `public`.
 
     Raises:
@@ -76,7 +82,9 @@ def load_dump(path: Path, socket_directory: str, database: str, user: str) -> No
         psycopg2.Error: the server cannot be reached.
     """
     notes = Notes()
-    connection = psycopg2.connect(host=socket_directory, user=user, dbname=database, client_encoding="UTF8")
+    connection = psycopg2.connect(
+        host=socket_directory, user=user, password=password, dbname=database, client_encoding="UTF8"
+    )
     with closing(connection), opened(path, _restored, notes) as script:
         connection.autocommit = True
         _Loader(connection, script, notes).run()

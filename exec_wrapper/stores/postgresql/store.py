@@ -46,6 +46,7 @@ from exec_wrapper.stores.sql_records import (
     require_fit,
     spooled,
 )
+from exec_wrapper.stores.sql_servers import read_password
 from exec_wrapper.stores.store import Change, StoreError, UnsupportedChange
 
 _RELOADS_MAX = 4
@@ -54,7 +55,9 @@ _RELOADS_MAX = 4
 
 def make_store(name: str, options: Mapping[str, Any]) -> "PostgreSqlStore":
     """Return the store that `sql_servers.postgresql_server` describes."""
-    return PostgreSqlStore(name, options["socket_directory"], options["database"], options["user"])
+    return PostgreSqlStore(
+        name, options["socket_directory"], options["database"], options["user"], read_password(options)
+    )
 
 
 class PostgreSqlStore(BaseStore[Session]):
@@ -62,8 +65,9 @@ class PostgreSqlStore(BaseStore[Session]):
 
     kept_sessions: Collection[int] = ()
 
-    def __init__(self, name: str, socket_directory: str, database: str, user: str) -> None:
+    def __init__(self, name: str, socket_directory: str, database: str, user: str, password: str = "") -> None:
         super().__init__(name, socket_directory, database, user)
+        self._password = password
         self.command_count: Callable[[], int] = lambda: 0
         """Grows before each statement that can change the catalogs or an unused sequence. 0 means unknown."""
         self._captured_count = 0
@@ -194,7 +198,7 @@ class PostgreSqlStore(BaseStore[Session]):
             self._restored_schema = None
             self._history.clear()
             self._session.clear()
-            load_dump(path, self.socket_directory, self.database, self._user)
+            load_dump(path, self.socket_directory, self.database, self._user, self._password)
             self._normalize()
 
     def _connect(self) -> None:

@@ -18,6 +18,7 @@ from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, encod
 from exec_wrapper.stores.redis.recorder import Recorder
 from exec_wrapper.stores.redis.server import CONTROL_SOCKET, PORT
 from exec_wrapper.stores.redis.session import ScriptCaches, Session
+from exec_wrapper.stores.sql_servers import PASSWORD_VARIABLE
 from exec_wrapper.stores.store import StoreError
 
 CONNECTIONS_MAX = 256
@@ -76,6 +77,7 @@ class Relay:
         """Listen. The control socket comes last, because it shows that the relay is ready."""
         self._recorder = Recorder(socket_directory, data_directory)
         self._run_directory = run_directory
+        self._password = os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
         self._scripts: ScriptCaches = {}
         self._pages: dict[int, LanePage] = {}
         self._peers: list[_Peer] = []
@@ -125,7 +127,7 @@ class Relay:
                 with connection, suppress(OSError):
                     connection.send(b"-ERR max number of clients reached\r\n")
                 return
-            session = Session(self._recorder, self._scripts, page)
+            session = Session(self._recorder, self._scripts, page, password=self._password)
         self._peers.append(_Peer(connection, page, session))
         self._selector.register(connection, selectors.EVENT_READ, self._peers[-1])
 

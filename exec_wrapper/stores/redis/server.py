@@ -3,7 +3,7 @@
 import struct
 
 from exec_wrapper.protocol.description import Description, Directory, Process, StoreSpec
-from exec_wrapper.stores.sql_servers import reset_command
+from exec_wrapper.stores.sql_servers import password_variables, reset_command
 
 NAME = "redis"
 """The kind and the name of the store."""
@@ -49,6 +49,7 @@ def redis_server(
     run_directory: str = Description.run_directory,
     code_directory: str = "/opt/spare",
     host: str = HOST,
+    password_file: str = "",
 ) -> tuple[list[Process], StoreSpec]:
     """Return the server, the relay and the store. `code_directory` contains the package `exec_wrapper`."""
     data, clock = directory + "/data", f"{socket_directory}/{CLOCK_FILE}"
@@ -71,6 +72,7 @@ def redis_server(
         name="redis-relay",
         command=["python3", "-BEs", "-m", __package__ + ".relay", host, socket_directory, data, run_directory],
         user=user,
+        secret_environment=password_variables(password_file),
         working_directory=code_directory,
         ready_address=f"unix:{socket_directory}/{CONTROL_SOCKET}",
         stop_signal="SIGKILL",

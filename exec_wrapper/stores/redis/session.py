@@ -5,6 +5,7 @@ selected database are therefore kept here.
 """
 
 import hashlib
+import hmac
 import math
 import re
 from collections.abc import Callable
@@ -20,6 +21,7 @@ SCRIPTS_MAX = 1000
 """Beyond this number, the script that was used least recently is forgotten."""
 
 _REFUSAL = "%s is not available in a SPARE cell, because replicas would not agree on it; see docs/redis.md"
+_NOT_ADMITTED = "NOAUTH Authentication required."
 _DATA_CATEGORIES = frozenset(b"@string @bitmap @hyperloglog @list @set @sortedset @hash @geo @stream @keyspace".split())
 _REFUSED = (
     # These show how a value is stored.
@@ -91,8 +93,11 @@ class Lane(Protocol):
 class Session:
     """The state of one connection. A method `_on_NAME` answers the command of that name."""
 
-    def __init__(self, recorder: Recorder, scripts: ScriptCaches, lane: Lane, database: int = 0) -> None:
-        """All sessions share `scripts`."""
+    def __init__(
+        self, recorder: Recorder, scripts: ScriptCaches, lane: Lane, database: int = 0, password: bytes = b""
+    ) -> None:
+        """All sessions share `scripts`. Without a `password`, the client needs none, and may send any."""
+        self._password, self._is_admitted = password, not password
         self._recorder, self._caches, self._lane, self._database = recorder, scripts, lane, database
         self._protocol = 2
         self._name: bytes | None = None
@@ -116,6 +121,8 @@ class Session:
         words = [word.upper() for word in command[:6]]
         info = self._recorder.commands.get(words[0])
         if info is None or b"blocking" not in info.flags or self.is_in_transaction or len(command) < 3:
+            return None
+        if not self._is_admitted:
             return None
         if words[0].startswith(b"X"):
             at = words.index(b"BLOCK") + 1 if b"BLOCK" in words[:-1] else 0
@@ -165,6 +172,8 @@ class Session:
 
     def _find(self, name: bytes, length: int) -> Callable[..., bytes]:
         """Return the method that answers a command of `length` words, or raise `CommandFailed`."""
+        if not self._is_admitted and name not in (b"AUTH", b"HELLO", b"QUIT"):
+            raise CommandFailed(_NOT_ADMITTED)
         if name == EXPIRE.encode() and length == 1:
             return self._delete_expired
         info, text = self._recorder.commands.get(name), name[:64].decode(errors="replace")
@@ -312,6 +321,12 @@ class Session:
     def _on_hello(self, _: bytes, *arguments: bytes) -> bytes:
         if arguments and arguments[0] not in (b"2", b"3"):
             raise CommandFailed("NOPROTO unsupported protocol version")
+        for at in (1, 3):  # SETNAME may come first.
+            if len(arguments) > at + 2 and arguments[at].upper() == b"AUTH":
+                self._on_auth(b"AUTH", *arguments[at + 1 : at + 3])
+                break
+        if not self._is_admitted:
+            raise CommandFailed(_NOT_ADMITTED)
         self._protocol = int(arguments[0]) if arguments else self._protocol
         if len(arguments) > 2 and arguments[-2].upper() == b"SETNAME":
             self._name = arguments[-1]
@@ -328,7 +343,11 @@ class Session:
             raise CommandFailed("ERR " + _REFUSAL % ("CLIENT " + action[:64].decode(errors="replace")))
         return OK
 
-    def _on_auth(self, *_: bytes) -> bytes:
+    def _on_auth(self, _: bytes, *arguments: bytes) -> bytes:
+        *user, password = arguments
+        if self._password and not (user in ([], [b"default"]) and hmac.compare_digest(password, self._password)):
+            raise CommandFailed("WRONGPASS invalid username-password pair or user is disabled.")
+        self._is_admitted = True
         return OK
 
     def _on_quit(self, *_: bytes) -> bytes:

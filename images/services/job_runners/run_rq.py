@@ -22,7 +22,7 @@ def main(module: str, error: str = "") -> None:
         importlib.import_module("django").setup()
     if module:
         importlib.import_module(module)
-    connection = Redis.from_url(os.environ["REDIS_URL"])
+    connection = Redis.from_url(os.environ["REDIS_URL"], password=os.environ.get("REDISCLI_AUTH"))
     connection.connection_pool.connection_kwargs["db"] = int(os.environ.get("SPARE_QUEUE_DATABASE", "0"))
     try:
         job = Job.fetch(sys.stdin.read(), connection)

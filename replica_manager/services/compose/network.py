@@ -11,7 +11,7 @@ from replica_manager.services.compose.notes import Refusal
 
 LOOPBACK: Final = ("localhost", "127.0.0.1", "0.0.0.0", "::", "::1", "[::1]")  # noqa: S104 - names, not a listener
 URL: Final = re.compile(
-    r"(?<![\w+])(?P<scheme>[\w+]++)://(?:(?P<user>[^\s:/@]*+)(?::\S{0,4096})?@)?"
+    r"(?<![\w+])(?P<scheme>[\w+]++)://(?:(?P<user>[^\s:/@]*+)(?::(?P<password>\S{0,4096}))?@)?"
     r"(?P<host>[\w.-]+)(?::(?P<port>[0-9]*))?(?:/(?P<path>[^?;\s]*))?"
 )
 _NOT_HTTP: Final = frozenset({22, 25, 443, 465, 587, 2222, 2525, 3443, 8443, 9229, 9443, 35729})

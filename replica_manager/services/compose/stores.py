@@ -13,7 +13,7 @@ from images.services.compiler import database_server
 from images.services.databases import script_variables
 from images.services.schema import Database, SqlName
 from replica_manager.services.compose.draft import Draft, checked, option_values, simple_commands
-from replica_manager.services.compose.forms import port_range, split_words
+from replica_manager.services.compose.forms import command_of, port_range, split_words
 from replica_manager.services.compose.mounts import granted_content, is_within
 from replica_manager.services.compose.network import URL, host_names
 from replica_manager.services.compose.notes import Refusal
@@ -25,6 +25,7 @@ _SERVERS: Final = {
 }
 _NEWEST: Final = {"postgres": 17, "mariadb": 11, "redis": 7, "valkey": 8}
 _PROGRAMS: Final = re.compile(r"postgres|mysqld|mariadbd|(redis|valkey|keydb|redict)-server")
+_LOGIN_ENDINGS: Final = {"user": "user(name)?", "password": "pass(word)?|pwd", "database": "name|db|db_?name|database"}
 _INIT: Final = "/docker-entrypoint-initdb.d"
 _KEPT_SETTINGS: Final = re.compile(
     "character_set_server|collation_server|sql_mode|default_time_zone|lower_case_table_names|group_concat_max_len"
@@ -89,6 +90,8 @@ class _Server:
     def convert_environment(self) -> None:
         if self._kind == "redis":
             self._set_port(self._variable("REDIS_PORT_NUMBER", "VALKEY_PORT_NUMBER"))
+            if "bitnami" in self._image.repository:  # The official image ignores these.
+                self._set_password(self._variable("REDIS_PASSWORD", "VALKEY_PASSWORD"))
         else:
             self._convert_login()
             self._convert_time_zone()
@@ -100,7 +103,7 @@ class _Server:
             names = [key for key in self._unused if key not in self._draft.environment]
             if len(names) < len(self._unused):
                 names.append(f"those that {self._draft.application} has too")
-            reason = "the cell sets up its server, which accepts any password"
+            reason = "the cell sets up its server"
             self._draft.notes.add("dropped", self._name, f"environment: {', '.join(names)}", reason)
 
     def _variable(self, *names: str) -> str:
@@ -137,6 +140,7 @@ class _Server:
             self._section[key] = checked(value, SqlName, f"the name of the {key}")
             if given and value != given:
                 self._warn("environment", f"the cell's only {key} is {value}, from the application's {used[value]}")
+        self._convert_password(user, logins)
         database = self._section["database"]
         if self._kind == "postgresql":
             dump = shlex.join(["pg_dump", "-U", user, database])
@@ -147,8 +151,28 @@ class _Server:
             dump = shlex.join(["sh", "-c", script + shlex.join([program, "-u", user, "--routines", database])])
         self._add_import("--sql", f"exec -T {shlex.quote(self._name)} {dump} >", f"{self._kind}.sql")
 
+    def _convert_password(self, first_user: str, logins: list[tuple[str, str, str]]) -> None:
+        """Take the password from the server's variables. Only the application names that of a user from a script."""
+        user, password = self._section["user"], ""
+        if self._kind == "mariadb" and user == "root":
+            password = self._variable("MARIADB_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD")
+        elif self._kind == "mariadb" and user == first_user:
+            password = self._variable("MARIADB_PASSWORD", "MYSQL_PASSWORD")
+        elif self._kind == "postgresql" and self._variable("POSTGRES_HOST_AUTH_METHOD") == "trust":
+            return
+        elif user == first_user:
+            password = self._variable("POSTGRES_PASSWORD", "POSTGRESQL_PASSWORD")
+        used = (value for what, value, _ in logins if what == "password" and value and user != first_user)
+        self._set_password(password or next(used, ""))
+        if "password" not in self._section:
+            self._warn("environment", f"no password of {user} is known, so any is accepted; set `password`")
+
+    def _set_password(self, password: str) -> None:
+        if password:
+            self._section["password"] = self._draft.passwords.add_value(f"{self._kind}_password", password)
+
     def _logins(self, variables: dict[str, str]) -> Iterator[tuple[str, str, str]]:
-        """Yield ("user" or "database", its name, the variable) for each that a program names for this server."""
+        """Yield (a key of `_LOGIN_ENDINGS`, its value, the variable) for each that a program names for this server."""
         hosts = host_names(self._draft, self._name)
         for key, value in variables.items():
             url = URL.search(value)
@@ -156,11 +180,12 @@ class _Server:
                 continue
             if url:
                 yield "user", unquote(url["user"] or ""), key
+                yield "password", unquote(url["password"] or ""), key
                 yield "database", unquote(url["path"] or ""), key
             if not (prefix := re.fullmatch("(?i)(.+?)(host|hostname|server|url)", key)):
                 continue
-            for what, ending in (("user", "user(name)?"), ("database", "name|db|db_?name|database")):
-                if not (url and url["user" if what == "user" else "path"]):
+            for what, ending in _LOGIN_ENDINGS.items():
+                if not (url and url["path" if what == "database" else what]):
                     pattern = re.compile(f"(?i){re.escape(prefix[1])}({ending})")
                     yield from ((what, variables[name], name) for name in variables if pattern.fullmatch(name))
 
@@ -206,12 +231,18 @@ class _Server:
         for key, value in _options(words[starts[0] if starts and not words[0].startswith("-") else 0 :]):
             if key in ("p", "port"):
                 self._set_port(value)
+            elif key == "requirepass" and not re.search(r"\$\(|`", value):
+                self._set_password(value)
+            elif key in ("user", "aclfile") and self._kind == "redis":
+                raise Refusal("the cell's Redis has only the default user; use --requirepass")
             elif key == "loadmodule":
                 raise Refusal("the cell's Redis has no modules; remove the option if the application runs without")
             elif not _KEPT_SETTINGS.fullmatch(key):
                 dropped.append(key)
             else:
                 self._add_setting(key, value)
+        if "password" not in self._section and "requirepass" in " ".join(command_of(self._service)):
+            self._warn("command", "its password is not known, so any is accepted; set `password` under [redis]")
         if dropped:
             self._draft.notes.add(
                 "dropped", self._name, f"command: {', '.join(dropped)}", "the cell configures its server"
@@ -287,5 +318,6 @@ def _options(words: list[str]) -> Iterator[tuple[str, str]]:
         if word.startswith("-") and before not in ("--requirepass", "--masterauth"):
             name, sign, value = (following if word == "-c" else word.removeprefix("-c").lstrip("- ")).partition("=")
             name, _, attached = name.partition(" ")
-            value = value if sign else attached or ("ON" if following.startswith("-") else following)
+            is_switch = following.startswith("-") and word != "--requirepass"
+            value = value if sign else attached or ("ON" if is_switch else following)
             yield name.lower().replace("-", "_"), value

@@ -117,6 +117,7 @@ __attribute__((constructor)) static void start_shim(void) {
     struct shared_page *mapped = map_page(path);
     is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
     serves_sql = getenv("SPARE_SHIM_SQL") && EXPORTED("ProcessUtility_hook");
+    if (is_database) keep_password();
     remember_setting(0, "LD_PRELOAD");
     remember_setting(1, "SPARE_SHIM_PAGE");
     remember_setting(2, "GLIBC_TUNABLES");

@@ -24,12 +24,14 @@ PROGRAM = os.environ.get("SPARE_TEST_REDIS", "/usr/bin/redis-server")
 NOW_US = 1_700_000_000 * 10**6
 
 
-def native_redis(root: Path | str, run_directory: Path | str) -> tuple[str, list[Process], StoreSpec]:
+def native_redis(
+    root: Path | str, run_directory: Path | str, password_file: str = ""
+) -> tuple[str, list[Process], StoreSpec]:
     """Return the host, the processes and the store.  The port is fixed, so each instance has its own address."""
     need(PROGRAM, "root")
     host = f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}.{1 + secrets.randbelow(254)}"
     directories = (f"{root}/redis", f"{root}/redis-sockets", str(run_directory), str(PROJECT_ROOT))
-    return host, *redis_server(PROGRAM, "root", *directories, host)
+    return host, *redis_server(PROGRAM, "root", *directories, host, password_file)
 
 
 def words(line: str) -> list[bytes]:
@@ -56,8 +58,8 @@ class Client(Connection):
 class Instance:
     """A running server and relay, with their store."""
 
-    def __init__(self, root: Path, shim_library: str) -> None:
-        self.host, processes, spec = native_redis(root, root / "run")
+    def __init__(self, root: Path, shim_library: str, password_file: str = "") -> None:
+        self.host, processes, spec = native_redis(root, root / "run", password_file)
         self.description = Description(
             "redis",
             "unix:/none",
@@ -97,9 +99,9 @@ class Instance:
 
 
 @contextmanager
-def running_instance(shim_library: str) -> Iterator[Instance]:
+def running_instance(shim_library: str, password_file: str = "") -> Iterator[Instance]:
     with scratch_directory() as root:
-        instance = Instance(root, shim_library)
+        instance = Instance(root, shim_library, password_file)
         with closing(instance.service), closing(instance.store):
             instance.service.start_databases()
             yield instance

@@ -82,6 +82,28 @@ def test_a_real_client_works(one: Instance, protocol: int) -> None:
     assert one.run("KEYS *") == []
 
 
+def test_publish_and_subscribe_are_refused(one: Instance) -> None:
+    lines = ["SUBSCRIBE a", "PSUBSCRIBE *", "SSUBSCRIBE a", "PUBLISH a b", "SPUBLISH a b"]
+    for line in (*lines, "EVAL redis.call('publish','a','b') 0"):
+        assert "is not available in a SPARE cell" in str(one.run(line))
+
+
+def test_a_password_is_checked(shim_library: str, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("right")
+    with running_instance(shim_library, str(tmp_path / "secret")) as instance:
+        instance.set_request()
+        for line in ("SET a 1", "MULTI", "BLPOP a 0", "SPARE.EXPIRE", "HELLO 3", "HELLO 2 SETNAME AUTH"):
+            assert "NOAUTH" in str(instance.run(line))
+        for login in ("AUTH wrong", "AUTH other right", "AUTH default right x", "HELLO 2 AUTH default wrong"):
+            assert "WRONGPASS" in str(instance.run(login))
+            assert "NOAUTH" in str(instance.run(login, "GET a"))
+        for login in ("AUTH right", "AUTH default right", "HELLO 2 SETNAME site AUTH default right"):
+            assert instance.run(login, "SET a 1", "GET a") == b"1"
+        with redis.Redis(instance.host, password="right", protocol=3) as client:
+            assert client.get("a") == b"1"
+        assert instance.store.call(NOW_US, b"GET", b"a") == b"1"
+
+
 def test_expired_keys_are_hidden_from_reads_and_deleted_by_the_job(one: Instance) -> None:
     one.run("SET b 1 EX 1", "SET a 1 EX 1", "SET stays 1 EX 3", "SELECT 2", "SET c 1 EX 1")
     one.store.capture()

@@ -84,11 +84,12 @@ def test_an_ordinary_project_needs_nothing_else() -> None:
             "port": 5433,
             "database": "Shop",
             "user": "shop",
+            "password": "postgresql_password",
             "locale": "en_US.UTF-8",
             "init": ["../../first.sql"],
             "settings": {"max_locks_per_transaction": "99"},
         },
-        "redis": {"host": "cache"},
+        "redis": {"host": "cache", "password": "redis_password"},
         "worker": [{"name": "jobs", "preset": "rq", "queues": ["high", "low"]}],
         "file": [
             {"path": "/app/settings.ini", "source": "../../settings.ini"},

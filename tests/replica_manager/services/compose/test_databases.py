@@ -42,12 +42,31 @@ def test_a_time_zone_without_a_name_is_reported(keys: dict[str, Any]) -> None:
     assert "default_time_zone" in report.partition("Check")[2]
 
 
+@pytest.mark.parametrize(
+    ("image", "keys", "url"),
+    [
+        ("postgres", {"environment": {"POSTGRES_PASSWORD": "-right"}}, "postgres://postgres:wrong@db/site"),
+        ("postgres", {"environment": {"POSTGRES_PASSWORD": "other"}}, "postgres://shop:%2Dright@db/site"),
+        ("mariadb", {"environment": {"MYSQL_ROOT_PASSWORD": "-right"}}, "mysql://root@db/site"),
+        ("mariadb", {"environment": {"MYSQL_USER": "shop", "MYSQL_PASSWORD": "-right"}}, "mysql://shop@db/site"),
+        ("redis", {"command": "redis-server --requirepass -right"}, "redis://db"),
+        ("redis", {"command": "sh -c 'redis-server --requirepass $$A'", "environment": {"A": "-right"}}, "redis://db"),
+        ("bitnami/redis", {"environment": {"REDIS_PASSWORD": "-right"}}, "redis://db"),
+    ],
+)
+def test_a_server_keeps_its_password(image: str, keys: dict[str, Any], url: str) -> None:
+    convert({"web": {"image": "shop", "ports": [80], "environment": {"DB_URL": url}}, "db": {"image": image, **keys}})
+    service = load_description(Path("sites/shop/service.toml"))
+    name = (service.postgresql or service.mariadb or service.redis).password
+    assert ensure_secrets(Path("sites/shop/secrets"), [], service.secret_variables.values())[name] == b"-right"
+
+
 def test_a_first_start_script_gets_the_variables_of_its_server_and_the_application_does_not(tmp_path: Path) -> None:
     Path("postgresql-0.sh").write_text('echo "$SCHEMA ${ADMIN_PASSWORD} $SHARED $POSTGRES_USER $POSTGRES_PASSWORD"')
     variables = {"SCHEMA": "a", "ADMIN_PASSWORD": PASSWORD, "SHARED": "b", "POSTGRES_PASSWORD": "c", "UNUSED": "d"}
     server = {"image": "postgres", "environment": variables, "volumes": [".:/docker-entrypoint-initdb.d"]}
     _, report = convert({"web": {"image": "shop", "ports": [80], "environment": {"SHARED": "own"}}, "db": server})
-    assert "db: environment: POSTGRES_PASSWORD, UNUSED: " in report
+    assert "db: environment: UNUSED: " in report
     service = load_description(Path("sites/shop/service.toml"))
     assert (service.environment, service.secret_environment) == ({"SHARED": "own"}, {})
     for name, value in ensure_secrets(Path("sites/shop/secrets"), [], service.secret_variables.values()).items():
@@ -55,7 +74,7 @@ def test_a_first_start_script_gets_the_variables_of_its_server_and_the_applicati
     (step,) = script_steps(service, str(tmp_path))
     environment = Launcher(Description("shop", "", secrets_directory="."), None, None).environment(step)
     output = subprocess.check_output(["sh", "-ec", step.run], env=environment, text=True)
-    assert output == f"a {PASSWORD} b postgres unchecked\n"
+    assert output == f"a {PASSWORD} b postgres c\n"
 
 
 @pytest.mark.db
