@@ -88,7 +88,7 @@ class GenericAdapter:
                 reply = self._upkeep.lanes.read(parsed, context, bytes_max)
         if reply is None:
             return None
-        self._runner.failures.count(reply)
+        self._runner.failures.count(request, reply)
         return http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
 
     def ready_lanes(self, wanted: int) -> int:

@@ -24,6 +24,7 @@ from typing import cast
 from exec_wrapper.adapters.daemons.rules import Step
 from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
 from exec_wrapper.adapters.errors import Parked, RequestFailed, RequestTimeout, WorkerCrashed
+from exec_wrapper.adapters.http.outage import Outage
 from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.execution import Execution, Request
@@ -83,21 +84,24 @@ _FAILURES = (http.CRASHED, http.TIMED_OUT, http.WORK_NOT_FINISHED, http.DISK_FUL
 class RecentFailures:
     """Notices when the service fails on a high share of its requests. Lanes may count at the same time."""
 
-    def __init__(self, report: Callable[[str], None]) -> None:
+    def __init__(self, report: Callable[[str], None], outage: Outage) -> None:
         """`report` gets the cause of each failure while the share is high, and an empty text when it no longer is."""
-        self._report = report
+        self._report, self._outage = report, outage
         self._has_failed: deque[bool] = deque(maxlen=WINDOW)
         self._is_high = False
         self._lock = threading.Lock()
 
-    def count(self, reply: http.HttpReply) -> None:
+    def count(self, request: bytes, reply: http.HttpReply) -> None:
         """Note the reply to one request."""
         has_failed = reply in _FAILURES
         with self._lock:
             self._has_failed.append(has_failed)
-            was_high, self._is_high = self._is_high, sum(self._has_failed) >= FAILURES_MIN
+            is_error = self._outage.count(request, reply.status)
+            was_high, self._is_high = self._is_high, sum(self._has_failed) >= FAILURES_MIN or self._outage.is_open
             if self._is_high and has_failed:
                 self._report((http.header_value(reply.header_lines, http.ERROR_HEADER.lower()) or b"").decode())
+            elif self._outage.is_open and is_error:
+                self._report(f"status {reply.status}")
             elif was_high and not self._is_high:
                 self._report("")
 
@@ -110,7 +114,8 @@ class Runner:
         self._upkeep, self._description, self._state, self._service = upkeep, description, upkeep.state, upkeep.service
         self.result_bytes_max = 2**31
         self.last_write: RequestContext | None = None
-        self.failures = RecentFailures(lambda text: notify(Notice(REQUESTS_FAILING, text)))
+        outage = Outage(request.path for request in description.warm_up)
+        self.failures = RecentFailures(lambda text: notify(Notice(REQUESTS_FAILING, text)), outage)
         self._workers = Workers(description.workers, self._call_redis, self._service.run_command, notify)
         self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, notify)
         self._ledger = self._keeper.ledger
@@ -259,7 +264,7 @@ class Runner:
                 self._upkeep.rewind(context.sequence)
                 execution = cast(Execution, self._ledger.begin(payload, context))
         self._service.resume_application()
-        self.failures.count(reply)
+        self.failures.count(execution.request.payload, reply)
         if execution.resume:
             self._report_failed_job(execution.request.payload, reply)
         if self._service.take_late_refusal() and not update:
@@ -443,7 +448,7 @@ class Runner:
             if time.monotonic() > deadline_s:  # The cell limits the total time.
                 raise RequestTimeout("its members together exceed the time for one request")
             reply = self._run_member(cast(Execution, self._ledger.begin(member, own)))
-            self.failures.count(reply)
+            self.failures.count(member, reply)
             replies.append(http.canonical_reply(reply, b"POST", own.timestamp_us, self.result_bytes_max))
         return replies
 

@@ -245,6 +245,15 @@ def test_a_failed_warm_up_is_reported_and_the_service_still_runs(sites: Sites) -
     assert execute(adapter, get("/")).reply.startswith(b"HTTP/1.1 200 ")
 
 
+def test_a_service_that_only_returns_errors_is_reported_until_it_answers(sites: Sites) -> None:
+    adapter = sites.start(unruly(sites))
+    for count in range(1, 22):
+        execute(adapter, get(f"/broken?{count}"))
+        assert notices(adapter, REQUESTS_FAILING) == ["status 500"] * (count >= 20)
+    execute(adapter, get("/"))
+    assert notices(adapter, REQUESTS_FAILING) == [""]
+
+
 def test_a_high_share_of_failures_is_reported_until_it_ends(sites: Sites) -> None:
     adapter = sites.start()
     for count in range(1, 7):
