@@ -18,6 +18,7 @@ from exec_wrapper.adapters.container.preparation import find_leftovers, finish_t
 from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.preparation import prepare_programs
+from exec_wrapper.adapters.http.first_start import await_end_of_start, require_second_start
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.outside.mail import speak_sendmail
@@ -73,6 +74,7 @@ def set_up(description: Description) -> Description:
         go_servers = service.go_servers()
         for step in description.steps_after_start:
             service.run_step(step)
+        await_end_of_start(description, service)
         leftovers = find_leftovers(service.container, started_s) if service.container else []
         if not service.container:
             service.stop_application()
@@ -84,11 +86,25 @@ def set_up(description: Description) -> Description:
         _refuse_linked_files(description)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())
-    if has_database:
+    if description.http_address:
+        _check_second_start(description)
+    if has_database or description.http_address:
         # Domains resume from these files. Rebuilding them drops whatever the steps have left that is not in the state.
         with closing(Service(description)) as service, closing(make_state(description, is_resumable=True)) as state:
             state.start(service)
     return description
+
+
+def _check_second_start(description: Description) -> None:
+    """Run the application without capture. The next opening of the state drops what it has written."""
+    with _discarding_mail(description), _opened(description) as (service, state):
+        for store in state.stores.values():
+            store.close()
+        require_second_start(description, service)
+        service.stop_application()
+        if service.container:
+            service.container.kill_all()
+            service.container.remove_leftovers()
 
 
 def _refuse_linked_files(description: Description) -> None:
@@ -236,6 +252,7 @@ def _without_capture(description: Description) -> Iterator[tuple[Service, Servic
             store.close()
         container, started_s = service.container, time.time()
         yield service, state
+        await_end_of_start(description, service)
         leftovers = find_leftovers(container, started_s) if container else []
         service.stop_application()
         if container:

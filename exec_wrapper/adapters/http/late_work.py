@@ -145,8 +145,8 @@ class LateWork:
 
 def await_idle_start(
     process_ids: Callable[[], list[int]], poll_s: float = _POLL_S_MAX, timeout_s: float | None = None
-) -> None:
-    """Wait until none of the processes runs. Many servers listen first, and then load their data and routes."""
+) -> bool:
+    """Wait until none of the processes runs; False after the timeout. Many servers listen before they load data."""
     deadline_s = time.monotonic() + (START_WORK_S if timeout_s is None else timeout_s)
     earlier: dict[int, table.ThreadInfo] = {}
     while time.monotonic() < deadline_s:
@@ -155,8 +155,9 @@ def await_idle_start(
         if any(info.is_running or info.state == b"t" for info in threads.values()):
             time.sleep(poll_s)
         elif threads == earlier:
-            return
+            return True
         earlier = threads
+    return False
 
 
 def _threads(process_ids: Iterable[int]) -> dict[int, table.ThreadInfo]:

@@ -211,6 +211,10 @@ class Service:
         await_idle_start(self._starting_ids, _QUIET_POLL_S, max(self._quiet_left_s, _QUIET_S_MIN))
         self._quiet_left_s -= time.monotonic() - began_s
 
+    def becomes_idle(self, timeout_s: float) -> bool:
+        """Return whether the application and its databases are idle at some moment within this time."""
+        return await_idle_start(self._starting_ids, timeout_s=timeout_s)
+
     def _starting_ids(self) -> list[int]:
         """Return the processes that must become idle. An additional lane ignores the databases, which others use."""
         return process_table.tagged(self.tag) + ([] if self._lane else self._database_ids())

@@ -16,6 +16,7 @@ import pytest
 
 from exec_wrapper.adapters import offline, supervisor
 from exec_wrapper.adapters.container.preparation import prepare_tree
+from exec_wrapper.adapters.http import first_start
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import Barrier, Container, Description, Process, StoreSpec
 from exec_wrapper.service_adapter import LANES_VARIABLE
@@ -99,6 +100,7 @@ class Box:
 @pytest.fixture
 def box(shim_library: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Box]:
     need("mounts", "networks", "mmdebstrap")
+    monkeypatch.setattr(first_start, "QUIET_S", 0.1)
     monkeypatch.setenv(LANES_VARIABLE, str(LANES))
     with ExitStack() as resources:
         yield Box(resources, shim_library, tmp_path_factory.getbasetemp())

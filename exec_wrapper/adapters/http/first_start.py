@@ -1,0 +1,94 @@
+"""Outside a cell: lets an application finish its start before it is stopped, and checks that it can answer.
+
+Many servers listen at once, and migrate their data meanwhile. A stop would leave that half done.
+"""
+
+import logging
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from exec_wrapper.adapters.errors import RequestFailed, StartFailed
+from exec_wrapper.adapters.http.exchange import exchange
+from exec_wrapper.adapters.http.service import Service, own_request
+from exec_wrapper.protocol.description import Description, Request
+from exec_wrapper.protocol.image_interface import NOTES_LOGGER
+from exec_wrapper.stores.files.selection import selections
+
+_notes = logging.getLogger(NOTES_LOGGER)
+
+QUIET_S = 2.0
+"""A start has ended if the application is idle, and leaves its stores alone for this long."""
+START_S_MAX = 900.0
+UNAVAILABLE_S_MAX = 10.0
+_RETRY_S = 0.2
+_UNAVAILABLE = (502, 503, 504)
+
+
+def await_end_of_start(description: Description, service: Service) -> None:
+    """Return when the application is quiet, or its warm-up pages answer.
+
+    Only one that goes on working is asked, because nothing here can undo what a page writes.
+    """
+    pages, deadline_s = description.warm_up or [Request("/")], time.monotonic() + START_S_MAX
+    is_announced = False
+    while description.http_address and _is_working(description, service):
+        failure = _first_failure(description, pages, range(500, 600))
+        if not failure or not service.is_application_running():
+            return
+        if time.monotonic() > deadline_s:
+            raise StartFailed(f"the service still works on its start after {START_S_MAX:g} s: {failure}")
+        if not is_announced:
+            _notes.warning("note: waiting for the service to finish its start: %s", failure)
+            is_announced = True
+
+
+def require_second_start(description: Description, service: Service) -> None:
+    """Start the application on the data that its first start has left, as every replica will.
+
+    Status 500 is allowed, because the data may be imported later. A deployment checks that.
+
+    Raises:
+        StartFailed: it exits, or a warm-up page is unavailable.
+    """
+    try:
+        service.start_application()
+    except StartFailed as error:
+        raise StartFailed(f"the service does not start a second time: {error}") from error
+    deadline_s = time.monotonic() + UNAVAILABLE_S_MAX
+    while failure := _first_failure(description, description.warm_up, _UNAVAILABLE):
+        if time.monotonic() > deadline_s:
+            raise StartFailed(f"the service cannot answer after its second start: {failure}; see its output above")
+        time.sleep(_RETRY_S)
+
+
+def _first_failure(description: Description, pages: Sequence[Request], failing: Sequence[int]) -> str:
+    for page in pages:
+        deadline_s = time.monotonic() + description.request_timeout_ms / 1000
+        try:
+            status = exchange(description.http_address, own_request(page, description), deadline_s, 0).status
+        except RequestFailed as error:
+            return f"the request for {page.path} failed: {error}"
+        if status in failing:
+            return f"the request for {page.path} returned status {status}"
+    return ""
+
+
+def _is_working(description: Description, service: Service) -> bool:
+    before, end_s = (_versions(description), service.shim.database_messages), time.monotonic() + QUIET_S
+    is_idle = service.becomes_idle(QUIET_S)
+    time.sleep(max(end_s - time.monotonic(), 0))
+    return not is_idle or before != (_versions(description), service.shim.database_messages)
+
+
+def _versions(description: Description) -> dict[str, tuple[int, int]]:
+    """Return the change time and the size of each file in the stores."""
+    found = {}
+    for store in selections(description):
+        paths = (os.path.join(directory, name) for directory, _, names in os.walk(store.directory) for name in names)
+        for path in filter(store.holds, paths):
+            with suppress(FileNotFoundError):
+                status = os.lstat(path)
+                found[path] = status.st_ctime_ns, status.st_size
+    return found
