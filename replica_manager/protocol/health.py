@@ -47,6 +47,7 @@ class Kind(enum.StrEnum):
     REPLICAS_SPLIT = "replicas_split"
     SCRUB_INCOMPLETE = "scrub_incomplete"
     REQUESTS_FAILING = "requests_failing"
+    SERVICE_FAILING = "service_failing"
     DAEMON_FAILING = "daemon_failing"
     WRITES_LOST = "writes_lost"
     WRITES_REFUSED = "writes_refused"
@@ -70,7 +71,7 @@ class Kind(enum.StrEnum):
     STORE_FULL = "store_full"
 
 
-OF_BACKGROUND_WORK = frozenset((Kind.DAEMON_FAILING, Kind.WRITES_LOST, Kind.WRITES_REFUSED))
+OF_BACKGROUND_WORK = frozenset((Kind.SERVICE_FAILING, Kind.DAEMON_FAILING, Kind.WRITES_LOST, Kind.WRITES_REFUSED))
 """No command waits for these to end. They leave the redundancy whole, and their cure may need that very command."""
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))
 """Under these conditions the cell still orders entries, so an operator's command can take effect."""

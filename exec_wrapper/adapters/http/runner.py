@@ -51,6 +51,7 @@ from exec_wrapper.protocol.wire import (
     DAEMONS,
     PLANS_RESTARTS,
     REQUESTS_FAILING,
+    SERVER_ERROR,
     Notice,
 )
 from exec_wrapper.service_adapter import Outcome, RequestContext
@@ -101,7 +102,7 @@ class RecentFailures:
             if self._is_high and has_failed:
                 self._report((http.header_value(reply.header_lines, http.ERROR_HEADER.lower()) or b"").decode())
             elif self._outage.is_open and is_error:
-                self._report(f"status {reply.status}")
+                self._report(SERVER_ERROR + str(reply.status))
             elif was_high and not self._is_high:
                 self._report("")
 

@@ -23,6 +23,7 @@ from exec_wrapper.protocol.wire import (
     REFUSED_ATTEMPT,
     REQUESTS_FAILING,
     SCRUB,
+    SERVER_ERROR,
     STARTING,
     STORE,
     STRAY_CHANGE,
@@ -230,9 +231,11 @@ class ServiceWatch:
             self._claims.move_to_end(domain)  # many failed boots must not displace a domain that is in use
         claims = self._claims_of(with_state)
         texts = {claim.warm_up_failure: Kind.WARM_UP_FAILED for claim in claims if claim.warm_up_failure}
-        for claim in claims:
-            if claim.failure and self._clock() < claim.failure_s + MEMORY_S:
-                text = f"the service fails on a high share of requests, most recently with {claim.failure}"
+        for failure in (claim.failure for claim in claims if self._clock() < claim.failure_s + MEMORY_S):
+            if failure.startswith(SERVER_ERROR):
+                texts[f"the service returns only errors, most recently {failure}"] = Kind.SERVICE_FAILING
+            elif failure:
+                text = f"the service fails on a high share of requests, most recently with {failure}"
                 texts[text] = Kind.REQUESTS_FAILING
         if self._is_often_disputed(request_count, dispute_count):
             texts["the replicas differ on a high share of requests; see `spare explain`"] = Kind.REQUESTS_FAILING

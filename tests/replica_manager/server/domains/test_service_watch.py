@@ -12,7 +12,7 @@ from exec_wrapper.protocol.wire import (
     WARM_UP_FAILED,
     Notice,
 )
-from replica_manager.protocol.health import Health
+from replica_manager.protocol.health import OF_BACKGROUND_WORK, Health
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.server.domains.service_watch import MEMORY_S, STRAY_MEMORY_S, ServiceWatch
 
@@ -76,6 +76,15 @@ def test_stray_changes_of_one_kind_raise_one_alarm_and_a_flood_is_bounded() -> N
     watched.now_s = STRAY_MEMORY_S
     watched.first(Notice(STRAY_CHANGE, "cron (pid 5) changed file 1"))
     assert len(watched.events) == 17
+
+
+def test_a_service_that_only_returns_errors_keeps_no_command_waiting() -> None:
+    watched = Watched()
+    watched.first(Notice(REQUESTS_FAILING, "status 502"))
+    assert watched.kinds() == ["service_failing"]
+    assert set(watched.kinds()) <= OF_BACKGROUND_WORK
+    watched.first(Notice(REQUESTS_FAILING, ""))
+    assert watched.kinds() == []
 
 
 def test_unreplicated_files_raise_one_alarm_for_each_directory() -> None:

@@ -12,7 +12,7 @@ ATTEMPT_S = 5.0
 RESTARTS_MAX = 2
 """A member that systemd has restarted this often since the role started it is failing."""
 SERVES = ("serving", "degraded")
-OF_BACKGROUND_WORK = ("daemon_failing", "writes_lost", "writes_refused")
+OF_BACKGROUND_WORK = ("service_failing", "daemon_failing", "writes_lost", "writes_refused")
 """These conditions leave the redundancy whole, and their cure may be the image that is being deployed."""
 STANDBY = "standby"
 BOOT_FAILED = "it could not be booted: "
