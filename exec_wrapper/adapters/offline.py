@@ -18,7 +18,7 @@ from exec_wrapper.adapters.container.preparation import find_leftovers, finish_t
 from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.preparation import prepare_programs
-from exec_wrapper.adapters.http.first_start import await_end_of_start, require_second_start
+from exec_wrapper.adapters.http.first_start import await_end_of_start, for_second_start, require_second_start
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.outside.mail import speak_sendmail
@@ -87,7 +87,7 @@ def set_up(description: Description) -> Description:
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())
     if description.http_address:
-        _check_second_start(description)
+        _check_second_start(for_second_start(description, time.time() - started_s))
     if has_database or description.http_address:
         # Domains resume from these files. Rebuilding them drops whatever the steps have left that is not in the state.
         with closing(Service(description)) as service, closing(make_state(description, is_resumable=True)) as state:

@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from exec_wrapper.adapters.errors import RequestFailed, StartFailed
 from exec_wrapper.adapters.http.exchange import exchange
@@ -21,6 +22,7 @@ _notes = logging.getLogger(NOTES_LOGGER)
 QUIET_S = 2.0
 """A start has ended if the application is idle, and leaves its stores alone for this long."""
 START_S_MAX = 900.0
+SECOND_START_EXTRA_S = 60.0
 UNAVAILABLE_S_MAX = 10.0
 _RETRY_S = 0.2
 _UNAVAILABLE = (502, 503, 504)
@@ -42,6 +44,15 @@ def await_end_of_start(description: Description, service: Service) -> None:
         if not is_announced:
             _notes.warning("note: waiting for the service to finish its start: %s", failure)
             is_announced = True
+
+
+def for_second_start(description: Description, set_up_s: float) -> Description:
+    """Limit the application's start by the time of the whole setup. gunicorn replaces an exiting worker for ever."""
+    limit_ms = int((2 * set_up_s + SECOND_START_EXTRA_S) * 1000)
+    processes = [
+        spec if spec.is_database else replace(spec, ready_timeout_ms=limit_ms) for spec in description.processes
+    ]
+    return replace(description, processes=processes)
 
 
 def require_second_start(description: Description, service: Service) -> None:

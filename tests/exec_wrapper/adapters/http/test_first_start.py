@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def _short_limits(monkeypatch):
     monkeypatch.setattr(first_start, "QUIET_S", 0.5)
+    monkeypatch.setattr(first_start, "SECOND_START_EXTRA_S", 10)
     monkeypatch.setattr(first_start, "UNAVAILABLE_S_MAX", 0)
 
 
@@ -37,7 +38,7 @@ def test_a_migration_behind_a_listening_server_is_finished(sites, pages):
 @pytest.mark.parametrize(
     ("way", "cause"),
     [
-        long("exits", "does not start a second time: process 'app' exited"),
+        long("exits", "does not start a second time"),
         ("stays", "cannot answer after its second start: the request for / returned status 503"),
     ],
 )
