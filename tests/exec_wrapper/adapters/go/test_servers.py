@@ -166,7 +166,7 @@ def test_a_static_server_in_a_container_shares_port_80_and_makes_its_calls_in_or
     assert (box.root / "data/tool").read_bytes() == program
     context = make_context(adapter.cursor())
     assert body(adapter.execute(get("/child"), context).reply).startswith(f"{context.timestamp_us // 1_000_000}\n")
-    assert body(execute(adapter, get("/client")).reply) == "127.0.0.1:49152"
+    assert body(execute(adapter, get("/client")).reply) == "172.17.0.1:49152"
     assert "no such host" in body(execute(adapter, get("/resolve?hooks.example.org")).reply)
     assert [one.text for one in adapter.take_notices() if one.kind == UNLISTED_CALL] == ["* https://hooks.example.org/"]
     context, outcomes = make_context(adapter.cursor()), set()
