@@ -374,8 +374,8 @@ def build_disk(rootfs: Path, disk_mib: int, target: Path, workshop: Workshop) ->
     The file system has a journal. Without one, ext4 passes fdatasync(2) on to the disk only if the file's size or
     blocks have changed, so a database that overwrites a fixed-size log could lose synced data in a power failure.
 
-    Its inodes have 256 bytes. The smaller ones of genext2fs store times in whole seconds, and a file store would then
-    have to compare each written file in full; see `exec_wrapper.stores.files.written`.
+    Its inodes have 256 bytes. The smaller ones of genext2fs store times in whole seconds, which a file store refuses;
+    see `exec_wrapper.stores.files.times`.
 
     Raises:
         BuildFailed: the archive does not fit.

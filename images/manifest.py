@@ -34,6 +34,8 @@ RELEASE_PARAMETER: Final = "spare.release"
 
 It is no key of the manifest, because release 0.5.0 takes a manifest with an unknown key for a damaged one.
 """
+FINE_TIMES: Final = "spare.times=fine"
+"""The kernel parameter of a wrapped service with files or daemons, whose times differ from those of release 0.5.0."""
 MANIFEST_FORMAT: Final = 1
 MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
 

@@ -10,7 +10,7 @@ lazy import tarfile
 
 from images.catalog import Image
 from images.errors import ImageTooOld
-from images.manifest import RELEASE_PARAMETER
+from images.manifest import FINE_TIMES, RELEASE_PARAMETER
 
 OLDEST: Final = (0, 5)
 _RELEASE: Final = re.compile(rf"{re.escape(RELEASE_PARAMETER)}=(\d+)\.(\d+)")
@@ -34,6 +34,12 @@ def may_keep_stale_data(image: Image) -> bool:
     Its next write then erases newer data on all replicas. That was so until images began to record their release.
     """
     return image.manifest.has_generic_adapter and not _RELEASE.search(image.cmdline)
+
+
+def differ_in_times(image: Image, other: Image) -> bool:
+    """Return whether only one of two images gives files microseconds, and advances its clock when a store changes."""
+    pairs = ((image, other), (other, image))
+    return any(FINE_TIMES in new.cmdline.split() and not _RELEASE.search(old.cmdline) for new, old in pairs)
 
 
 def _is_too_old(image: Image) -> bool:

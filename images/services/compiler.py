@@ -22,6 +22,7 @@ from images.containers.guest_description import STAGED_FILES, in_container, with
 from images.errors import RecipeInvalid
 from images.generated_secrets import UNUSED_BY_SERVICES
 from images.java_agent.installation import with_agent
+from images.manifest import FINE_TIMES
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ContainerLayer, ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
@@ -172,7 +173,10 @@ def compile_recipe(
     database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
     database_packages += [VERIFYING_PACKAGE] if service.served_database else []
     database_packages += ["tzdata"] if service.mariadb and service.container else []
-    generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
+    description = compile_description(service, gateway_keys)
+    has_daemons = description.daemons or (description.container and description.container.runs_daemons)
+    has_files = any(store.kind == "files" for store in description.stores)
+    generated = {**web.files, str(guest.DESCRIPTION_PATH): description.to_json()}
     generated |= runner_files(service)
     generated |= _MARIADB_11_CLIENT_FILES if _has_mariadb_11(service) else {}
     generated |= {f"{_MARIADB_HOME}/my.cnf": _WITHOUT_TLS} if service.mariadb and service.container else {}
@@ -190,7 +194,8 @@ def compile_recipe(
         kernel_package="linux-image-cloud-amd64",
         modules=("virtio_pci", "virtio_blk", "virtio_console", "virtio_rng", "ext4"),
         # The hypervisor confines the guest. See also `images.build`.
-        cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check spare.restorable=1",
+        cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check spare.restorable=1"
+        + (f" {FINE_TIMES}" if has_files or has_daemons else ""),
         project_packages=("exec_wrapper",),
         requirements=service.requirements,
         files=(

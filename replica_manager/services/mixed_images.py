@@ -8,7 +8,7 @@ from collections.abc import Collection
 from images.catalog import Catalog, Image
 from images.errors import ImageRefused
 from images.fabric_image import is_orderer
-from images.releases import require_supported
+from images.releases import differ_in_times, require_supported
 from images.services.nfs_image import settings_of
 
 
@@ -23,6 +23,7 @@ def require_equal_votes(catalog: Catalog, running: Collection[str], wanted: Coll
                 if other.image_id in running:
                     _require_same_file_server(image, other)
                     _require_no_smaller_disk(image, other)
+                    _require_same_times(image, other)
 
 
 def _require_same_file_server(image: Image, former: Image) -> None:
@@ -41,3 +42,10 @@ def _require_no_smaller_disk(image: Image, former: Image) -> None:
     if has_quota and image.manifest.disk_mib < former.manifest.disk_mib:
         message = f"{image.image_id} has a smaller disk_mib than {former.image_id}, so the state may not fit."
         raise ImageRefused(message, "Run `spare service upgrade` instead, which checks that.")
+
+
+def _require_same_times(image: Image, former: Image) -> None:
+    if differ_in_times(image, former):
+        cause = "only one was built by release 0.5.0, which gives files and daemons other times"
+        hint = "Run `spare service upgrade` instead, which changes all replicas at once."
+        raise ImageRefused(f"{image.image_id} cannot vote beside {former.image_id}: {cause}.", hint)

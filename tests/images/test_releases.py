@@ -9,7 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from images.catalog import Catalog, Image
-from images.errors import ImageTooOld
+from images.errors import ImageRefused, ImageTooOld
+from images.manifest import FINE_TIMES
 from images.releases import require_supported
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import examine, load
@@ -110,6 +111,14 @@ def test_no_roll_out_begins_or_ends_at_an_old_image(catalog, old, previous):
         with pytest.raises(ImageTooOld, match=old.image_id):
             require_equal_votes(catalog, [running.image_id], [wanted.image_id])
     require_equal_votes(catalog, [previous.image_id], [with_wrapper(catalog, "", cmdline="spare.release=0.6").image_id])
+
+
+def test_a_service_with_files_is_not_rolled_out_beside_an_image_of_the_previous_release(catalog, previous):
+    fine = with_wrapper(catalog, "a", cmdline=f"{FINE_TIMES} spare.release=0.6").image_id
+    for running, wanted in ((previous.image_id, fine), (fine, previous.image_id)):
+        with pytest.raises(ImageRefused, match="other times"):
+            require_equal_votes(catalog, [running], [wanted])
+    require_equal_votes(catalog, [fine], [with_wrapper(catalog, "b", cmdline="spare.release=0.6").image_id])
 
 
 def test_hosts_get_no_old_image(catalog, old):

@@ -115,6 +115,7 @@ class KeptDaemon:
         self._supervisor.close()
         self._child.wait()
         process_table.kill_all(process_table.tagged(self._tag))
+        self._upkeep.notifications.forget_daemon(self._number)
 
     def run(
         self, leap_us: int, last_us: int, stops: bool, on_wait: Callable[[], None], await_server: Callable[[], None]
@@ -211,6 +212,10 @@ class KeptDaemon:
                 report = self._supervisor.run(on_wait, limit)
             self._point_count = report.point_count
             on_wait()
+            if report.has_watches:
+                self._upkeep.notifications.watching[self._number] = self._supervisor
+            if self._upkeep.notifications.deliver(self._number) and report.state == IDLE:
+                continue
             if report.state != IDLE:
                 return report
             self._calls_server |= self._shim.has_local_calls

@@ -149,6 +149,7 @@ class Runner:
         """See `ServiceAdapter`."""
         members = groups.decode_envelope(request)
         outcome = self._execute_one(request, context) if members is None else self._execute_group(members, context)
+        self._upkeep.notifications.keep(context.sequence)
         self._upkeep.lanes.note_update(outcome.update)
         if outcome.update:
             self._daemons.note_update(context.sequence)
@@ -156,6 +157,7 @@ class Runner:
 
     def _execute_one(self, request: bytes, context: RequestContext) -> Outcome:
         """Execute a request that is not an envelope, and note whether the application must then be restarted."""
+        context = self._upkeep.with_free_time(context)
         step = self._keeper.begin(request, context)
         if isinstance(step, Verdict):
             has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
@@ -443,12 +445,15 @@ class Runner:
     def _run_members(self, members: list[bytes], context: RequestContext) -> list[bytes]:
         replies: list[bytes] = []
         deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-        for member, own in zip(members, member_contexts(context, len(members)), strict=True):
+        free_us, _ = 0, self._service.shim.take_tick_count()
+        for member, agreed in zip(members, member_contexts(context, len(members)), strict=True):
+            own = self._upkeep.with_free_time(agreed, free_us)
             if self._upkeep.exits.has_used_workers or sum(map(len, replies)) >= _GROUP_REPLY_BYTES:
                 break
             if time.monotonic() > deadline_s:  # The cell limits the total time.
                 raise RequestTimeout("its members together exceed the time for one request")
             reply = self._run_member(cast(Execution, self._ledger.begin(member, own)))
+            free_us = own.timestamp_us + self._service.shim.take_tick_count() + 1
             self.failures.count(member, reply)
             replies.append(http.canonical_reply(reply, b"POST", own.timestamp_us, self.result_bytes_max))
         return replies

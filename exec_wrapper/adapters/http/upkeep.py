@@ -26,6 +26,7 @@ from exec_wrapper.adapters.errors import (
     WriteRefused,
 )
 from exec_wrapper.adapters.http.lanes import Lanes
+from exec_wrapper.adapters.http.notifications import HeldNotifications
 from exec_wrapper.adapters.http.rewritten_files import RewrittenFiles, Version, version_of
 from exec_wrapper.adapters.http.service import Service, own_request
 from exec_wrapper.adapters.outside.exits import ServiceExits
@@ -40,6 +41,7 @@ from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
 from exec_wrapper.stores.files.mappings import is_mapping
 from exec_wrapper.stores.files.store import FileStore
+from exec_wrapper.stores.files.times import first_free_time_us
 from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.service_state import RestartNeeded, ServiceState
 from exec_wrapper.stores.store import DatabaseStore, StoreError, StrayChange, UnsupportedChange
@@ -110,6 +112,8 @@ class Upkeep:
             if hasattr(other, "command_count"):  # Not every image can import that store's driver.
                 other.command_count = self.service.shim.command_count
         self.memory: Memory | None = None
+        path, timeout_s = self.service.shim.notifications_path, description.request_timeout_ms / 1000
+        self.notifications = HeldNotifications(path, self.state.stores.values(), timeout_s)
         self.has_served = False
         """Whether the application has had a request since it started, so that it may owe a write."""
         self.notices: deque[Notice] = deque(maxlen=_NOTICES_MAX)
@@ -154,6 +158,7 @@ class Upkeep:
     def _forget_from(self, sequence: int) -> None:
         if self.memory:
             self.memory.forget_from(sequence)
+        self.notifications.forget_from(sequence)
 
     def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
         """Keep `send` for what is found between requests, since `take_notices` is called only after one."""
@@ -164,13 +169,19 @@ class Upkeep:
         if not self._send_notice(notice):
             self.notices.append(notice)
 
-    def _set_file_times(self, times_s: dict[tuple[int, int, int], int]) -> None:
+    def _set_file_times(self, times_us: dict[tuple[int, int, int], int]) -> None:
         for store in self._file_stores:
-            store.set_times(times_s)
+            store.set_times(times_us)
 
-    def _stamp_mapped_writes(self, time_s: int) -> None:
+    def _stamp_mapped_writes(self, time_us: int) -> None:
         for store in self._file_stores:
-            store.stamp_mapped_writes(time_s)
+            store.stamp_mapped_writes(time_us)
+
+    def with_free_time(self, context: RequestContext, earliest_us: int = 0) -> RequestContext:
+        """Return the context with a time that the clock of no earlier request has shown; see `first_free_time_us`."""
+        time_us = max(context.timestamp_us, earliest_us)
+        stamps_us = (stamp for store in self._file_stores for stamp in store.stamps_around(context.timestamp_us))
+        return context._replace(timestamp_us=first_free_time_us(time_us, stamps_us))
 
     def begin_request(self, context: RequestContext) -> None:
         """Let each database store restore the canonical order of its rows."""
@@ -429,6 +440,8 @@ class Upkeep:
         except RestartNeeded:
             self.restart_databases()
             return True
+        finally:
+            self.notifications.forget_from()
 
     def restart_databases(self) -> None:
         """Kill the service, and rebuild the content of its databases."""
@@ -495,6 +508,7 @@ class Upkeep:
             self._despite_strays(lambda: self.state.apply_updates(updates, up_to))
         if updates:
             self.are_caches_stale = True
+            self.notifications.keep(up_to)
         if updates and self.memory:
             self.memory.note_update(updates[-1].sequence)
 
@@ -550,6 +564,7 @@ class Upkeep:
                 self.state.rewind(cursor)
         except RestartNeeded:
             self.restart_databases()
+        self.notifications.forget_from()  # Those that the rewind itself has caused.
         self.are_caches_stale = True
 
     def check_disk(self) -> Check:

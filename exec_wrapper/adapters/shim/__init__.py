@@ -76,7 +76,7 @@ class _Sleep(ctypes.Structure):
 
 
 class _ForeignFile(ctypes.Structure):
-    _fields_ = (("device", c_uint64), ("inode", c_uint64), ("user", c_uint64), ("time_s", c_int64))
+    _fields_ = (("device", c_uint64), ("inode", c_uint64), ("user", c_uint64), ("time_us", c_int64))
 
 
 class _Ids(ctypes.Structure):
@@ -169,6 +169,8 @@ class _Page(ctypes.Structure):
         ("names_writers", c_uint8),
         ("has_server_called", c_uint8),
         ("clock_reads", c_uint32),
+        ("tick_count", c_uint32),
+        ("start_time_us", c_int64),
         ("was_refused", c_uint32),
         ("lane", c_uint32),
         ("monotonic_offset_ns", c_int64),
@@ -280,7 +282,7 @@ class Shim:
         """Whether `preloaded` asks for `Description.fixed_addresses`."""
         self.set_file_times: Callable[[dict[tuple[int, int, int], int]], None] = lambda _times: None
         """Called after a request that could not give some files the agreed time; see `FileStore.set_times`."""
-        self.stamp_mapped_writes: Callable[[int], None] = lambda _time_s: None
+        self.stamp_mapped_writes: Callable[[int], None] = lambda _time_us: None
         """Called after a request that may have written through a mapping; see `FileStore.stamp_mapped_writes`."""
         self._path = _page_path(run_directory, lane)
         run_directory.mkdir(parents=True, exist_ok=True)
@@ -329,15 +331,16 @@ class Shim:
         finally:
             self._page.generation = 0
             if self._page.mapping_count and self.access == READ_WRITE:
-                self.stamp_mapped_writes((self._page.run_time_us if self._page.daemon else timestamp_us) // 10**6)
+                self.stamp_mapped_writes(self._page.run_time_us if self._page.daemon else self._page.start_time_us)
             if self._page.foreign_count and self.access == READ_WRITE:
                 files = self._page.foreign_files[: self._page.foreign_count]
                 # Two threads may have listed a file at once. The shim then keeps the first entry up to date.
-                self.set_file_times({(file.device, file.inode, file.user): file.time_s for file in reversed(files)})
+                self.set_file_times({(file.device, file.inode, file.user): file.time_us for file in reversed(files)})
 
     def begin(self, timestamp_us: int, seed: bytes) -> None:
         """Publish a request's time and seed until the next request."""
         self._memory[_PER_REQUEST], self._page.foreign_count = _ZEROS, 0
+        self._page.start_time_us = timestamp_us
         self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
         if self._page.monotonic_offset_ns:
             self.set_monotonic_clock(timestamp_us)
@@ -377,7 +380,7 @@ class Shim:
 
     @property
     def time_us(self) -> int:
-        """The time of the open request. A daemon's supervisor advances it."""
+        """The time of the open request. Ticks advance it, and so does a daemon's supervisor."""
         return int(self._page.time_us)
 
     def set_run_time(self, timestamp_us: int) -> None:
@@ -387,6 +390,11 @@ class Shim:
     def name_daemon(self, number: int, holds_pops: bool = False) -> None:
         """Say which daemon runs in the open request, counted from 1, and whether Redis is to give it no further job."""
         self._page.daemon, self._page.holds_pops = number, holds_pops
+
+    @property
+    def notifications_path(self) -> Path:
+        """Where PostgreSQL leaves the notifications for daemons; see preload/listeners.c."""
+        return self._path.with_name(self._path.name + "-notifications")
 
     @property
     def has_local_calls(self) -> bool:
@@ -432,6 +440,11 @@ class Shim:
         """Whether the last request has had such work. It may have woken older tasks, which no hook counts."""
         return bool(self._page.had_loop_work)
 
+    def take_tick_count(self) -> int:
+        """Return by how many microseconds the last request has advanced the clock, once; see agreed/ticks.c."""
+        count, self._page.tick_count = self._page.tick_count, 0
+        return int(count)
+
     def asked_threads(self) -> list[int]:
         """Return threads of the SQL databases that have got a message of the last request. Some may be missing."""
         return list(filter(None, self._page.asked_threads))
@@ -458,6 +471,7 @@ class Shim:
         """
         ctypes.memset(self._page.draws, 0, _Page.draws.size)
         self._page.settled_wall_us += max(timestamp_us - self._page.time_us, 0)
+        self._page.start_time_us = max(timestamp_us, self._page.start_time_us)
         self._publish(max(timestamp_us, self._page.time_us), seed)
 
     def _publish(self, timestamp_us: int, seed: bytes) -> bytes:

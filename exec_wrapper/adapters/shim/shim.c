@@ -41,6 +41,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
+#include <sys/file.h>
 #include <sys/mman.h>
 #include <sys/random.h>
 #include <sys/resource.h>
@@ -67,6 +68,7 @@
 #include "preload/page.c"
 #include "agreed/streams.c"
 #include "agreed/files.c"
+#include "agreed/ticks.c"
 #include "agreed/machine.c"
 #include "agreed/connections.c"
 #include "agreed/environment.c"
@@ -87,6 +89,7 @@
 #include "preload/table_locks.c"
 #include "preload/signatures.c"
 #include "preload/confinement.c"
+#include "preload/listeners.c"
 #include "preload/commands.c"
 #include "preload/appending.c"
 #include "preload/digests.c"

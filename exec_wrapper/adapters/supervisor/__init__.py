@@ -29,8 +29,8 @@ START_NS = 1000 * SECOND_NS
 IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c."""
 
-_ATTACH, _WATCH, _PACE, _RUN, _HALT = range(5)
-_COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("6q")
+_ATTACH, _WATCH, _PACE, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS = range(7)
+_COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("7q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
 _CLONE_NEWPID = 0x20000000
@@ -50,6 +50,8 @@ class Report(NamedTuple):
     point_count: int
     failed_status: int
     """The exit status of a process that has failed after a signal from the adapter, or else 0."""
+    has_watches: int
+    """Whether a daemon uses inotify."""
 
 
 def compile_command(output: str, source: str = str(SOURCE)) -> list[str]:
@@ -168,6 +170,18 @@ class Supervisor:
         """Stop the clock. Return when the next wait of a process expires, or by default that of any."""
         self._send(_HALT, self.now_ns, process_id)
         return self._receive(lambda: None).due_ns
+
+    # ── inotify; see parts/watches.c ──
+
+    def keep_events(self, sequence: int) -> None:
+        """The events since the last call of these two methods are those of a request that is kept."""
+        self._send(_KEEP_EVENTS, sequence)
+        self._receive(lambda: None)
+
+    def forget_events_from(self, sequence: int) -> None:
+        """Drop the events since that call, and those of the requests from this one on."""
+        self._send(_FORGET_EVENTS, sequence)
+        self._receive(lambda: None)
 
     def _send(self, operation: int, value: int, second: int = 0) -> None:
         self._number += 1

@@ -33,6 +33,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/inotify.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
@@ -68,6 +69,7 @@
 static struct shared_page *page;
 #include "../shim/agreed/streams.c"
 #include "../shim/agreed/files.c"
+#include "../shim/agreed/ticks.c"
 #include "../shim/agreed/machine.c"
 #include "../shim/agreed/connections.c"
 #include "../shim/agreed/environment.c"
@@ -77,6 +79,7 @@ static struct shared_page *page;
 #include "parts/timers.c"
 #include "parts/programs.c"
 #include "parts/answers.c"
+#include "parts/watches.c"
 #include "parts/monitor.c"
 #include "parts/waits.c"
 #include "parts/turns.c"

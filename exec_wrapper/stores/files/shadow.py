@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from exec_wrapper.stores.files.edits import ABSENT, FILE, NO_ENTRY, Edit, Entry, parent_of
+from exec_wrapper.stores.files.times import LatestStamps
 from exec_wrapper.stores.files.tree import closing_descriptor, write_content
 
 
@@ -17,6 +18,7 @@ class Shadow:
         """Start empty; `directory` is deleted and created again."""
         self._directory = directory
         self._entries: dict[bytes, Entry] = {}
+        self.stamps = LatestStamps(self._entries)
         self._children: dict[bytes, set[bytes]] = {}
         self._copies: dict[bytes, str] = {}
         self._numbers = itertools.count()
@@ -63,6 +65,7 @@ class Shadow:
             with closing_descriptor(os.open(self._copies[path], flags, 0o600)) as descriptor:
                 write_content(descriptor, edit)
         self._entries[path] = edit.entry
+        self.stamps.note(path)
         self._children.setdefault(parent_of(path), set()).add(path)
 
     def _remove(self, top: bytes) -> None:

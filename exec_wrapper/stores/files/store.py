@@ -48,6 +48,7 @@ from exec_wrapper.stores.files.sqlite_logs import (
     merge_log,
     plan_merge,
 )
+from exec_wrapper.stores.files.times import is_stamped, keeps_microseconds
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, content_edits
 from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.stores.files.written import TRACKED_BYTES_MIN, WriteLog, Writes, WrittenBlocks
@@ -119,6 +120,10 @@ class FileStore:
             raise StoreError(f"store {self.name!r}: {root} overlaps the wrapper's own directory {shadow}")
         with self._reporting():
             self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
+            if not keeps_microseconds(self._tree.root):
+                raise StoreError(
+                    f"store {self.name!r}: the file system of {root} keeps only whole seconds; use another"
+                )
             empty_shadow = Shadow(self._shadow_directory)
             watch = FileWatch(self._tree, self._file_watches_max)
             self._opened = (watch, empty_shadow, WrittenBlocks(self._tree, watch, self.write_log, shadow))
@@ -153,20 +158,24 @@ class FileStore:
             difference = self._compare(doubts)
             return self._accept(difference) if difference.entries else _NO_CHANGE
 
-    def set_times(self, times_s: Mapping[tuple[int, int, int], int]) -> None:
+    def stamps_around(self, time_us: int) -> list[int]:
+        """See `LatestStamps.around`. This ignores what has changed since the last capture."""
+        return self._shadow.stamps.around(time_us)
+
+    def set_times(self, times_us: Mapping[tuple[int, int, int], int]) -> None:
         """Set the modification times of files that have changed since the last capture, by device, inode and owner."""
         self._doubts = self._take_doubts()
         with self._reporting():
             for path in map(self._tree.absolute, self._read_entries(self._doubts)[0]):
                 with suppress(FileNotFoundError):
                     status = os.lstat(path)
-                    if (time_s := times_s.get((status.st_dev, status.st_ino, status.st_uid))) is not None:
-                        os.utime(path, (time_s, time_s), follow_symlinks=False)
+                    if (time_us := times_us.get((status.st_dev, status.st_ino, status.st_uid))) is not None:
+                        os.utime(path, ns=(time_us * 1000, time_us * 1000), follow_symlinks=False)
 
-    def stamp_mapped_writes(self, time_s: int) -> None:
+    def stamp_mapped_writes(self, time_us: int) -> None:
         """Give this time to the files that have been written through a mapping since the last capture.
 
-        The kernel gives them the real time, which has a fraction. If a mapping is older than the request, it does so
+        The kernel gives them the real time, which is no stamp. If a mapping is older than the request, it does so
         only for a page that happens to have been written back. So the content decides for such a file, unless the
         request has given it another time.
         """
@@ -176,14 +185,14 @@ class FileStore:
         with self._reporting():
             live, suspects = self._read_entries(self._doubts)
             for path in (path for path in suspects if live[path].kind == FILE):
-                old, file, wanted_s = self._shadow.entry(path), self._tree.absolute(path), time_s
-                is_due = bool(os.lstat(file).st_mtime_ns % 10**9)
+                old, file, wanted_ns = self._shadow.entry(path), self._tree.absolute(path), time_us * 1000
+                is_due = not is_stamped(os.lstat(file))
                 has_new_time = not is_due and live[path].mtime_ns != old.mtime_ns
                 if path in mapped and not has_new_time and (old.kind, old.size) == (FILE, live[path].size):
                     is_changed = bool(changed_ranges(self._shadow, self._tree, path, old.size))
-                    is_due, wanted_s = is_due or is_changed, time_s if is_changed else old.mtime_ns // 10**9
+                    is_due, wanted_ns = is_due or is_changed, wanted_ns if is_changed else old.mtime_ns
                 if is_due:
-                    os.utime(file, (wanted_s, wanted_s), follow_symlinks=False)
+                    os.utime(file, ns=(wanted_ns, wanted_ns), follow_symlinks=False)
 
     def revert(self) -> None:
         """Undo what has changed since the last capture. Unlike `capture` and `apply`, this needs no free space."""

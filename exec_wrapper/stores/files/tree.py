@@ -23,6 +23,7 @@ from exec_wrapper.stores.files.edits import (
     join,
 )
 from exec_wrapper.stores.files.selection import Exclusions
+from exec_wrapper.stores.files.times import agreed_time_ns
 from exec_wrapper.stores.journal import write_all
 from exec_wrapper.stores.listing import raise_unless_gone
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
@@ -82,8 +83,7 @@ class FileTree:
             return Entry(UNSUPPORTED, target=reason)
         mode, uid, gid = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
         if stat.S_ISREG(status.st_mode):
-            # Truncate to whole seconds: the disk of another replica may store no more.
-            return Entry(FILE, mode, uid, gid, status.st_mtime_ns // 10**9 * 10**9, status.st_size)
+            return Entry(FILE, mode, uid, gid, agreed_time_ns(status), status.st_size)
         if stat.S_ISDIR(status.st_mode):
             return Entry(DIRECTORY, mode, uid, gid)
         return Entry(SYMLINK, 0, uid, gid, target=os.readlink(self._prefix + path))

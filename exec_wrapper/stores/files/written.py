@@ -12,9 +12,9 @@ evidence from the kernel agree with the known writes. Neither depends on how ano
    A call through a hard link elsewhere has only the file's event. So that this cannot merge with the last event of a
    known write, the shim then touches another watched file, and the store reads the events right after its own writes.
 2. The modification time. Some writes cause no event: those through a mapping, by io_submit(2), and in some kernels by
-   splice(2). But the kernel gives the file the current time, which has a fraction of a second, whereas each known write
-   ends by setting whole seconds. A write counts as known only if it finds whole seconds, and so must the comparison.
-   To hide the fraction, a process would have to set the time, and that is an event.
+   splice(2). But the kernel then gives the file equal times of modification and of change, whereas each known write
+   ends by stamping it (`times`). A write counts as known only if it finds a stamp, and so must the comparison.
+   To make the two times differ, a process would have to change the file's metadata, and that is an event.
    A mapping changes the time only when it writes to a clean page. So the file is written back before the comparison
    that starts the tracking, and `_shows_mapped_writes` tests that this is enough on its file system.
 
@@ -38,6 +38,7 @@ from typing import NamedTuple, Protocol
 
 from exec_wrapper.stores.files.diff import Files, Range, changed_ranges
 from exec_wrapper.stores.files.edits import parent_of
+from exec_wrapper.stores.files.times import is_stamped
 from exec_wrapper.stores.files.tree import FileTree, closing_descriptor
 from exec_wrapper.stores.files.watch import EventCounts, FileWatch, are_only_events
 
@@ -82,7 +83,7 @@ class WrittenBlocks:
     """The tracked files of one tree.
 
     Invariant: a tracked file differs from its shadow only in its ranges and beyond the shadow's size, unless it has
-    unread events or its time has a fraction.
+    unread events or no stamp.
     """
 
     def __init__(self, tree: FileTree, watch: FileWatch, log: WriteLog | None, scratch: Path) -> None:
@@ -101,7 +102,7 @@ class WrittenBlocks:
         """Say what this process is about to do with a file. Call `read_doubts` shortly before and after that."""
         with suppress(FileNotFoundError, NotADirectoryError):
             status = os.lstat(self._tree.absolute(path))
-            if _has_whole_seconds(status):
+            if is_stamped(status):
                 self._known.setdefault((status.st_dev, status.st_ino), []).append(writes)
 
     def forget(self, path: bytes) -> None:
@@ -132,8 +133,8 @@ class WrittenBlocks:
             return changed_ranges(shadow, self._tree, path, size)
         status = os.lstat(self._tree.absolute(path))
         current = (status.st_dev, status.st_ino)
-        is_tracked = _has_whole_seconds(status) and identity == current
-        if is_tracked or (_has_whole_seconds(status) and current in self._candidates and self._write_back(path)):
+        is_tracked = is_stamped(status) and identity == current
+        if is_tracked or (is_stamped(status) and current in self._candidates and self._write_back(path)):
             self._tracked[path] = (current, [])
         return changed_ranges(shadow, self._tree, path, size, ranges if is_tracked else None)
 
@@ -157,12 +158,8 @@ class WrittenBlocks:
         return bool(self._is_suitable)
 
 
-def _has_whole_seconds(status: os.stat_result) -> bool:
-    return status.st_mtime_ns % 10**9 == 0
-
-
 def _shows_mapped_writes(directory: Path) -> bool:
-    """Test the second piece of evidence. It fails on tmpfs, and on a disk that stores only whole seconds."""
+    """Test the second piece of evidence. It fails on tmpfs."""
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         file.truncate(1)
         with mmap.mmap(file.fileno(), 1) as mapping:
@@ -170,4 +167,4 @@ def _shows_mapped_writes(directory: Path) -> bool:
                 os.fdatasync(file.fileno())
                 os.utime(file.fileno(), (0, 0))
                 os.preadv(file.fileno(), [mapping], 0)  # On a full disk, an assignment would raise SIGBUS.
-        return not _has_whole_seconds(os.fstat(file.fileno()))
+        return not is_stamped(os.fstat(file.fileno()))

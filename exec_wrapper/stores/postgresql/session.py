@@ -302,6 +302,10 @@ class Session:
         """Return the ids of the service's connections."""
         return {int(row[0]) for row in self.query("SELECT pid" + _OF_SERVICE)}
 
+    def idle_sessions(self) -> dict[int, bool]:
+        """Return the id of each connection of the service, and whether it is between two transactions."""
+        return {int(row[0]): row[1] == "idle" for row in self.query("SELECT pid, state" + _OF_SERVICE)}
+
     def disconnect_service(self, kept: Collection[int] = ()) -> None:
         """Close the service's other connections, and wait until they are gone."""
         others = "".join(f" AND pid <> {pid}" for pid in kept)

@@ -113,6 +113,11 @@ class PostgreSqlStore(BaseStore[Session]):
         with self._connection.errors():
             return self._session.service_sessions()
 
+    def idle_sessions(self) -> dict[int, bool]:
+        """Return the id of each connection of the service, and whether it is between two transactions."""
+        with self._connection.errors():
+            return self._session.idle_sessions()
+
     def has_open_transaction(self) -> bool:
         """See `SessionStore`."""
         with self._connection.errors():

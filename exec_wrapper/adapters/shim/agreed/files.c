@@ -68,14 +68,36 @@ static struct foreign_file *find_foreign_file(const struct stat *real) {
     return NULL;
 }
 
+static struct timespec from_us(int64_t us) { return (struct timespec){us / 1000000, us % 1000000 * 1000}; }
+
+/* The time of a write. It has no ticks, because two threads that write at once would find them in either order.
+ * A daemon's files get one time for a whole run, because the moment at which SQLite copies its log depends on whether the
+ * server has the database open. */
+static int64_t file_time_us(void) {
+    return is_daemon() || page->daemon ? page->run_time_us : page->start_time_us + shown_wait_ns() / 1000;
+}
+
+static struct timespec file_time(void) { return from_us(file_time_us()); }
+
+/* Whether a program has set the file's time, and not the kernel. As in stores/files/times.py. */
+static bool is_stamped(const struct stat *status) {
+    bool is_by_kernel = status->st_mtime == status->st_ctime && status->st_mtim.tv_nsec == status->st_ctim.tv_nsec;
+    return status->st_mtim.tv_nsec % 1000 == 0 && !is_by_kernel;
+}
+
+/* Replicas would not agree on the fraction of any other time. */
+static struct timespec agreed_time_of(const struct stat *status) {
+    return is_stamped(status) ? status->st_mtim : (struct timespec){status->st_mtime, 0};
+}
+
 static void make_canonical(struct stat *status, int directory, const char *path, int flags) {
     bool is_directory = S_ISDIR(status->st_mode), is_file = S_ISREG(status->st_mode);
     if (in_request()) {
         /* The time of a directory or a link is not replicated. "Now" makes a cache of its content expire. */
-        if (!is_file && !is_fixed(status)) status->st_mtime = agreed_wall_ns() / SECOND_NS;
+        struct timespec time = is_file || is_fixed(status) ? agreed_time_of(status) : file_time();
         struct foreign_file *foreign = is_file ? find_foreign_file(status) : NULL;
-        if (foreign) status->st_mtime = foreign->time_s;
-        status->st_atim = status->st_ctim = status->st_mtim = (struct timespec){status->st_mtime, 0};
+        if (foreign) time = from_us(foreign->time_us);
+        status->st_atim = status->st_ctim = status->st_mtim = time;
     }
     if (!is_file && !is_directory && !S_ISLNK(status->st_mode)) return;
     /* All names of a file must have the same number. A store has no such file between requests. */
@@ -104,12 +126,6 @@ static struct statx as_statx(const struct stat *status) {
     (disk)->f_blocks = (disk)->f_files = DISK_BLOCKS; \
     (disk)->f_bfree = (disk)->f_bavail = (disk)->f_ffree = DISK_BLOCKS / 2; \
     memset(&(disk)->f_fsid, 0, sizeof (disk)->f_fsid); } while (0)
-
-/* The time of a write, in whole seconds: the disk of another replica may store no more. A daemon's files get one time for
- * a whole run, because the moment at which SQLite copies its log depends on whether the server has the database open. */
-static struct timespec file_time(void) {
-    return (struct timespec){(is_daemon() ? page->run_time_us * 1000 : agreed_wall_ns()) / SECOND_NS, 0};
-}
 
 static int compare_names(const void *left, const void *right) {
     return strcmp(((const struct dirent *)left)->d_name, ((const struct dirent *)right)->d_name);

@@ -57,6 +57,8 @@ struct shared_page {
     uint8_t names_writers;        /* every write is reported like a stray one */
     uint8_t has_server_called;    /* in its run, another process has begun a mail or a call */
     uint32_t clock_reads;         /* through the supervisor's vDSO */
+    uint32_t tick_count;          /* see ticks.c */
+    int64_t start_time_us;        /* `time_us` without the ticks; see `file_time` */
 
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
     uint32_t lane;
@@ -69,7 +71,7 @@ struct shared_page {
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
     int64_t settled_monotonic_ns, settled_wall_us, daemon_monotonic_ns; /* the supervisors' clocks; see clocks.c */
-    int64_t run_time_us;                                       /* the agreed time of a daemon's run; see writes.c */
+    int64_t run_time_us;                                       /* the agreed time of a daemon's run; see files.c */
     uint8_t lists_launches;                                    /* see parking.c */
     struct parked { uint64_t digest, mark, exits; } parked[PARKED_MAX];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
@@ -79,7 +81,7 @@ struct shared_page {
     uint32_t database_threads[DATABASE_THREAD_SLOTS]; /* see `note_served_lane`; only in the page of lane 0 */
     uint32_t mapping_count;                           /* see `note_mapping` */
     uint32_t foreign_count;                           /* see `note_foreign_file` */
-    struct foreign_file { uint64_t device, inode, user; int64_t time_s; } foreign_files[FOREIGN_FILES_MAX];
+    struct foreign_file { uint64_t device, inode, user; int64_t time_us; } foreign_files[FOREIGN_FILES_MAX];
     uint64_t command_count; /* see commands.c */
     uint64_t write_count; /* see `begin_write`; a write's number selects its entry */
     struct logged_write { uint64_t device, inode, start, end, check; } writes[LOGGED_WRITES_MAX];
@@ -126,6 +128,6 @@ static bool in_request(void);
 static bool is_daemon(void);
 static bool is_root(void);
 static uint32_t program_hash(void);
-static int64_t agreed_wall_ns(void);
+static int64_t shown_wait_ns(void); /* how far its waits have put its wall clock ahead of the page's */
 /* Writes the file's path without symbolic links. The arguments are as for fstatat(), and an empty path is allowed. */
 static bool resolve_path(int directory, const char *path, int flags, char resolved[PATH_MAX]);

@@ -1,7 +1,8 @@
 /* Clocks. A preloaded library supplies them, because a system call filter would miss clock reads.
  *
- * The clocks stand still during a request, because cold and warm processes read them a different number of times. So
- * that loops end, they advance by each wait that expires (waits.c) and during a busy wait.
+ * Reading a clock does not advance it, because cold and warm processes read it a different number of times. So that
+ * loops end, the clocks advance by each wait that expires (waits.c) and during a busy wait. The wall clock also advances
+ * when a store changes (agreed/ticks.c).
  *
  * The wall clock shows the agreed time. The monotonic clock cannot: it must never go back, and timers need it between
  * requests, when it is real. It therefore stops at its real value when a process joins a request, and catches up
@@ -77,10 +78,9 @@ static void stop_monotonic_clock(void) {
 
 /* An application's wall clock includes only the whole seconds of a thread's waits, because the number of short waits,
  * for example for a child process, differs between replicas. */
-static int64_t agreed_wall_ns(void) {
-    int64_t hidden_ns = is_database ? 0 : self.waited_ns % SECOND_NS;
-    return page->time_us * 1000 + self.waited_ns - hidden_ns + self.ticks_ns;
-}
+static int64_t shown_wait_ns(void) { return self.waited_ns - (is_database ? 0 : self.waited_ns % SECOND_NS); }
+
+static int64_t agreed_wall_ns(void) { return page->time_us * 1000 + shown_wait_ns() + self.ticks_ns; }
 
 /* PHP's uniqid() spins until the clock changes. The steps grow, so that a longer busy wait ends too. */
 static void end_busy_wait(const void *reader, enum clock_kind kind) {

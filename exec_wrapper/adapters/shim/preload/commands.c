@@ -27,6 +27,7 @@ static void count_commands(void) {
     has_tried = true;
     void **hook = EXPORTED("ProcessUtility_hook");
     if (!hook) return;
+    hold_notifications();
     uncounted_utility = chain_hook(hook, counted_utility, EXPORTED("standard_ProcessUtility"));
     replace_builtin(SETVAL_OID, counted_setval);
     replace_builtin(SETVAL3_OID, counted_setval3);

@@ -180,8 +180,21 @@ static long checked(long result) {
 #define CHECKED(name) OVERRIDE(name, checked)
 #define CHECKED_NAME(result) note_changed_name(checked(result))
 #define NAMING(name) OVERRIDE(name, CHECKED_NAME)
-NAMING(mkdir) NAMING(mkdirat) NAMING(rmdir) NAMING(unlink) NAMING(unlinkat) NAMING(remove)
-NAMING(rename) NAMING(renameat) NAMING(renameat2) NAMING(linkat) NAMING(symlink) NAMING(symlinkat)
+NAMING(rmdir) NAMING(unlink) NAMING(unlinkat) NAMING(remove)
+
+static long checked_new_name(long result, int directory, long path) {
+    if (result >= 0) note_new_name(directory, (const char *)path);
+    return CHECKED_NAME(result);
+}
+
+/* Each says which of the arguments of OVERRIDE are the new name. */
+#define NAME_IN_A(result) checked_new_name(result, AT_FDCWD, a)
+#define NAME_IN_B(result) checked_new_name(result, AT_FDCWD, b)
+#define NAME_IN_A_B(result) checked_new_name(result, a, b)
+#define NAME_IN_B_C(result) checked_new_name(result, b, c)
+#define NAME_IN_C_D(result) checked_new_name(result, c, d)
+OVERRIDE(mkdir, NAME_IN_A) OVERRIDE(mkdirat, NAME_IN_A_B) OVERRIDE(symlink, NAME_IN_B) OVERRIDE(symlinkat, NAME_IN_B_C)
+OVERRIDE(rename, NAME_IN_B) OVERRIDE(renameat, NAME_IN_C_D) OVERRIDE(renameat2, NAME_IN_C_D) OVERRIDE(linkat, NAME_IN_C_D)
 CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
 CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat) CHECKED(__xmknod) CHECKED(__xmknodat)
@@ -216,5 +229,5 @@ static int open_sqlite_for_reading(int directory, const char *path, int flags) {
  * a local repository. After this error, it copies or renames instead, except with --local. */
 int link(const char *from, const char *to) {
     if (in_application() && !strcmp(program_name, "git")) return errno = EXDEV, -1;
-    return note_changed_name(checked(REAL(link)(from, to)));
+    return checked_new_name(REAL(link)(from, to), AT_FDCWD, (long)to);
 }

@@ -5,7 +5,7 @@
 static void note_foreign_file(int directory, const char *path, int flags) {
     struct stat real;
     if (REAL(syscall)(SYS_newfstatat, directory, path, &real, flags) || !S_ISREG(real.st_mode)) return;
-    struct foreign_file noted = {real.st_dev, real.st_ino, real.st_uid, agreed_wall_ns() / SECOND_NS};
+    struct foreign_file noted = {real.st_dev, real.st_ino, real.st_uid, file_time_us()};
     struct foreign_file *known = find_foreign_file(&real);
     uint32_t at = known ? known - page->foreign_files : count(&page->foreign_count);
     if (at < FOREIGN_FILES_MAX) page->foreign_files[at] = noted;

@@ -43,6 +43,10 @@ static void note_write(int fd) {
     else if (process.number) page->writers[count(&page->writer_count) % MEMBERS_MAX] = REAL(getpid)();
 }
 
+static void note_new_name(int directory, const char *path) {
+    if (is_application() && !is_stray()) tick_for_name(directory, path);
+}
+
 /* The path is not examined. A false report costs one repeated request. */
 static long note_changed_name(long result) {
     if (result >= 0 && is_stray()) report_stray();

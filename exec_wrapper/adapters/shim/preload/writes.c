@@ -22,7 +22,7 @@ static void stamp(int fd) {
     return result; }
 
 /* The log of writes to large files. stores/files/written.py has the safety argument. Leaving a write out is always safe.
- * An entry promises that the file had whole seconds before, and that there were exactly three calls with events: the
+ * An entry promises that the file was stamped before, and that there were exactly three calls with events: the
  * write, one that has set both times of the file, and one that has touched the page's file. */
 
 #define LOGGED_BYTES_MIN (64 << 10)
@@ -36,7 +36,7 @@ static void begin_write(struct begun_write *begun, int fd, off_t at) {
     struct stat *file = &begun->file;
     note_write(fd);
     begun->is_logged = in_application() && !REAL(syscall)(SYS_fstat, fd, file) && S_ISREG(file->st_mode) &&
-                       file->st_size >= LOGGED_BYTES_MIN && !file->st_mtim.tv_nsec;
+                       file->st_size >= LOGGED_BYTES_MIN && is_stamped(file);
     if (begun->is_logged) {
         begun->number = __atomic_fetch_add(&page->write_count, 1, __ATOMIC_SEQ_CST);
         begun->is_at_position = at == AT_POSITION;
@@ -143,7 +143,7 @@ static int open_stamped(int directory, const char *path, int flags, mode_t mode)
     int fd = REAL(openat)(directory, path, flags, mode);
     if (fd < 0 && errno == EROFS && is_restricted() && (flags & (O_ACCMODE | O_TRUNC)) == O_RDWR)
         fd = open_sqlite_for_reading(directory, path, flags);
-    if (changes) stamp(fd);
+    if (changes && fd >= 0) stamp(fd), note_new_name(fd, "");
     return checked(fd);
 }
 
@@ -169,7 +169,7 @@ FILE *fopen(const char *path, const char *mode) {
     if (!is_application() && !in_request()) return checked_stream(REAL(fopen)(path, mode));
     bool changes = mode[0] == 'w' || (mode[0] == 'a' && is_missing(AT_FDCWD, path));
     FILE *file = checked_stream(REAL(fopen)(path, mode));
-    if (file && changes) stamp(fileno(file));
+    if (file && changes) stamp(fileno(file)), note_new_name(fileno(file), "");
     if (!file || mode[0] != 'r' || !in_request() || !is_random_device(fileno(file))) return file;
     REAL(fclose)(file);
     return fopencookie(NULL, "r", (cookie_io_functions_t){.read = read_random_stream});
@@ -195,12 +195,12 @@ __attribute__((destructor)) static void stamp_output(void) {
     if (was_written(stdout)) fflush(stdout);
 }
 
-/* Returns `times` with "now" replaced by the agreed time, and in whole seconds. */
+/* Returns `times` with "now" replaced by the agreed time, and in whole microseconds. */
 static const struct timespec *with_agreed_now(const struct timespec *times, struct timespec result[2]) {
     if (!in_application()) return times;
     for (int index = 0; index < 2; index++) {
         result[index] = !times || times[index].tv_nsec == UTIME_NOW ? file_time() : times[index];
-        if (result[index].tv_nsec != UTIME_OMIT) result[index].tv_nsec = 0;
+        if (result[index].tv_nsec != UTIME_OMIT) result[index].tv_nsec -= result[index].tv_nsec % 1000;
     }
     return result;
 }
@@ -227,7 +227,9 @@ int utime(const char *path, const struct utimbuf *times) {
 }
 int utimes(const char *path, const struct timeval times[2]) {
     if (!in_application()) return checked(REAL(utimes)(path, times));
-    return utime(path, times ? &(struct utimbuf){times[0].tv_sec, times[1].tv_sec} : NULL);
+    if (!times) return utime(path, NULL);
+    struct timespec exact[] = {{times[0].tv_sec, times[0].tv_usec * 1000}, {times[1].tv_sec, times[1].tv_usec * 1000}};
+    return utimensat(AT_FDCWD, path, exact, 0);
 }
 
 /* ---- Temporary names ---- */

@@ -14,7 +14,8 @@ static const int direct_calls[] = {
     SYS_getdents64, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_sendfile, SYS_splice, SYS_copy_file_range,
     SYS_ftruncate, SYS_fallocate, SYS_truncate, SYS_creat, SYS_utimensat, SYS_futimesat, SYS_utimes, SYS_utime,
     SYS_getpid, SYS_getppid, SYS_kill, SYS_tgkill, SYS_pidfd_open, SYS_uname, SYS_sched_getaffinity, SYS_sysinfo,
-    SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind, SYS_io_setup};
+    SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind, SYS_io_setup, SYS_mkdir, SYS_mkdirat, SYS_rename,
+    SYS_renameat, SYS_renameat2, SYS_link, SYS_linkat, SYS_symlink, SYS_symlinkat};
 
 static bool is_direct(struct thread *one, const struct user_regs_struct *call) {
     return call->rip < LIBRARIES_START && program_of(caller = one)->kept;
@@ -54,14 +55,16 @@ static void report_write(const char *link) {
     __atomic_store_n(&page->stray_pid, caller->process, __ATOMIC_SEQ_CST);
 }
 
-/* Gives a file the time of a write, or else only removes the fraction from its time. */
+/* Gives a file the time of a write, or else only rounds its time down to microseconds. */
 static void stamp(int directory, const char *path, int flags, bool is_now) {
     struct stat status;
     int file = *path ? open_path(directory, path, flags) : -1;
     const char *link = *path ? own_link_to(file) : link_to(directory);
     report_write(link);
-    if (in_request() && (is_now || !stat(link, &status)))
-        utimensat(AT_FDCWD, link, (struct timespec[]){{0, UTIME_OMIT}, is_now ? file_time() : (struct timespec){status.st_mtime}}, 0);
+    if (in_request() && (is_now || !stat(link, &status))) {
+        struct timespec time = is_now ? file_time() : (struct timespec){status.st_mtime, status.st_mtim.tv_nsec / 1000 * 1000};
+        utimensat(AT_FDCWD, link, (struct timespec[]){{0, UTIME_OMIT}, time}, 0);
+    }
     if (file >= 0) close(file);
 }
 
@@ -87,7 +90,8 @@ static void amend_statx(struct statx *given, int directory, const char *path, in
         .st_dev = makedev(given->stx_dev_major, given->stx_dev_minor), .st_ino = given->stx_ino, .st_nlink = given->stx_nlink,
         .st_mode = given->stx_mode, .st_uid = given->stx_uid, .st_gid = given->stx_gid, .st_size = given->stx_size,
         .st_rdev = makedev(given->stx_rdev_major, given->stx_rdev_minor), .st_blksize = given->stx_blksize,
-        .st_blocks = given->stx_blocks, .st_mtim = {given->stx_mtime.tv_sec, given->stx_mtime.tv_nsec}};
+        .st_blocks = given->stx_blocks, .st_mtim = {given->stx_mtime.tv_sec, given->stx_mtime.tv_nsec},
+        .st_ctim = {given->stx_ctime.tv_sec, given->stx_ctime.tv_nsec}};
     make_canonical(&status, directory, path, flags);
     *given = as_statx(&status);
 }
@@ -243,7 +247,12 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     if (written_by(call) >= 0 && (result || call->orig_rax == SYS_ftruncate || call->orig_rax == SYS_fallocate))
         stamp(written_by(call), "", 0, true);
     switch (call->orig_rax) {
-    case SYS_open: case SYS_openat: case SYS_creat: stamp(result, "", 0, true); break;
+    case SYS_open: case SYS_openat: case SYS_creat: stamp(result, "", 0, true), tick_for_name(result, ""); break;
+    case SYS_mkdir: tick_for_name(AT_FDCWD, text_at(call->rdi)); break;
+    case SYS_mkdirat: tick_for_name(call->rdi, text_at(call->rsi)); break;
+    case SYS_rename: case SYS_link: case SYS_symlink: tick_for_name(AT_FDCWD, text_at(call->rsi)); break;
+    case SYS_symlinkat: tick_for_name(call->rsi, text_at(call->rdx)); break;
+    case SYS_renameat: case SYS_renameat2: case SYS_linkat: tick_for_name(call->rdx, text_at(call->r10)); break;
     case SYS_mmap:
         if (read_inner_link(link_to(call->r8), path)) note_mapping(path);
         break;

@@ -3,16 +3,15 @@
 #define SCAN_PAUSE_NS_MIN 25000
 #define SCAN_PAUSE_NS_MAX 5000000
 #define PACE_PAUSE_NS 1000000
-#define SPIN_NS (takes_turns ? 5 * SECOND_NS : SECOND_NS / 10) /* A thread that runs this long may wait for another. */
+#define SPIN_NS (SECOND_NS / 10) /* A thread that runs this long may wait for another. */
 
-enum operation { ATTACH, WATCH, PACE, RUN, HALT };
+enum operation { ATTACH, WATCH, PACE, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS };
 enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
 static struct { int64_t operation, number, value, second; } command = {HALT};
-static int control;
 
 static void reply(enum state state, pid_t process) {
-    int64_t words[] = {command.number, state, now_ns, next_due(process).at_ns, point_count, failed_status};
+    int64_t words[] = {command.number, state, now_ns, next_due(process).at_ns, point_count, failed_status, !!watchers};
     if (send(control, words, sizeof words, MSG_NOSIGNAL) < 0) exit(0);
     command.operation = HALT;
 }
@@ -42,6 +41,8 @@ static void receive_command(void) {
         return;
     }
     command = next;
+    if (command.operation == KEEP_EVENTS) return keep_events(command.value), reply(IDLE, 0);
+    if (command.operation == FORGET_EVENTS) return forget_events_from(command.value), reply(IDLE, 0);
     busy_since_ns = active_ns = real_ns();
     move_clocks(command.value);
     if (command.operation == HALT) reply(IDLE, command.second);
@@ -57,12 +58,7 @@ static bool has_traced_threads(void) {
 /* Returns how long to wait for an event before the next look, while a thread is running. */
 static int64_t while_busy(int64_t pause_ns_min) {
     int64_t busy_ns = real_ns() - busy_since_ns;
-    if (busy_ns > SPIN_NS && (!takes_turns || are_idle(false))) {
-        struct thread *held = stopped_at ? NULL : next_held(false);
-        if (held) give_turn(held);
-        else expire_short_waits();
-        busy_since_ns = real_ns();
-    }
+    if (busy_ns > SPIN_NS && !takes_turns) expire_short_waits(), busy_since_ns = real_ns();
     return pause_ns_min + (busy_ns / 8 < SCAN_PAUSE_NS_MAX ? busy_ns / 8 : SCAN_PAUSE_NS_MAX);
 }
 
@@ -77,7 +73,7 @@ static int64_t expire_next(struct due due) {
 /* RUN: lets all threads run until they are idle, and no wait is due. Returns how long to wait for an event. */
 static int64_t run(void) {
     if (!are_idle(true)) return while_busy(SCAN_PAUSE_NS_MIN);
-    if (handle_events()) return 0;
+    if (handle_events() || deliver_events()) return 0;
     struct due due = next_due(0);
     struct thread *held = next_held(false) ?: due.at_ns <= now_ns ? NULL : next_held(true);
     turn = 0;

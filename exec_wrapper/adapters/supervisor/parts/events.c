@@ -26,11 +26,12 @@ static bool on_call(struct thread *one) {
     struct user_regs_struct call;
     if (ptrace(PTRACE_GETREGS, one->id, 0, &call)) return false;
     bool is_repeated = one->is_restarting && one->entry.rip == call.rip && one->entry.rsp == call.rsp;
-    bool is_answered = read_clock(one, &call) || use_timer(one, &call) || set_socket_timeout(one, &call);
+    bool is_answered = read_clock(one, &call) || use_timer(one, &call) || set_socket_timeout(one, &call) || use_watcher(one, &call);
     enum verdict verdict = is_answered ? CHANGED : is_direct(one, &call) ? begin_direct_call(&call) : PASSED;
     if (verdict == CHANGED) return ptrace(PTRACE_SETREGS, one->id, 0, &call), false;
     one->entry = call, one->is_restarting = false, one->is_amended = verdict == AMENDED;
     if (begin_wait(one, &call, is_repeated)) ptrace(PTRACE_SETREGS, one->id, 0, &call);
+    if (creates_watcher(call.orig_rax)) ask_for_socket(&call), ptrace(PTRACE_SETREGS, one->id, 0, &call);
     note_call(one);
     one->is_in_call = takes_turns || one->is_waiting || one->is_amended || creates_timer(one->entry.orig_rax);
     if (one->id != turn) return false;
@@ -42,6 +43,7 @@ static bool on_call(struct thread *one) {
 static bool on_end_of_call(struct thread *one) {
     long result = ptrace(PTRACE_PEEKUSER, one->id, offsetof(struct user_regs_struct, rax), 0);
     if (creates_timer(one->entry.orig_rax)) note_new_timer(one, result);
+    if (creates_watcher(one->entry.orig_rax)) note_new_watcher(one, result);
     long amended = one->is_amended ? (caller = one, end_direct_call(&one->entry, result)) : result;
     if (amended != result) ptrace(PTRACE_POKEUSER, one->id, offsetof(struct user_regs_struct, rax), amended);
     if (one->is_waiting) end_wait(one, result);
@@ -57,7 +59,7 @@ static void on_exec(struct thread *one) {
     if (turn == (pid_t)former_id) turn = last_turn = one->id;
     if (starting == one->id) starting = 0;
     one->is_waiting = one->is_expiring = one->is_in_call = one->is_held = one->is_suspended = false;
-    delete_timers(one->process, 1 << POSIX_TIMER | 1 << TIMER_FILE, -1);
+    delete_timers(one->process, 1 << POSIX_TIMER, -1), forget_timer_files(one->process, -1);
     begin_program(one);
 }
 
@@ -100,7 +102,7 @@ static bool handle_events(void) {
             continue;
         }
         if (one) note_exit(one, status), forget_thread(one);
-        delete_timers(id, ~0, -1);
+        delete_timers(id, 1 << ALARM | 1 << POSIX_TIMER, -1), forget_timer_files(id, -1);
     }
     if (count) active_ns = real_ns();
     return count;

@@ -25,14 +25,15 @@ static int rule_count;
 static void make_filter(void) {
     static const int of_time[] = {
         SYS_clock_gettime, SYS_gettimeofday, SYS_time, SYS_nanosleep, SYS_clock_nanosleep, SYS_alarm, SYS_setitimer,
-        SYS_getitimer, SYS_timer_create, SYS_timer_settime, SYS_timer_gettime, SYS_timer_delete, SYS_timerfd_create,
-        SYS_timerfd_settime, SYS_timerfd_gettime};
+        SYS_getitimer, SYS_timer_create, SYS_timer_settime, SYS_timer_gettime, SYS_timer_delete, SYS_timerfd_settime,
+        SYS_timerfd_gettime};
     static const int of_turns[] = {
         SYS_read, SYS_readv, SYS_recvfrom, SYS_recvmsg, SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg, SYS_accept,
         SYS_accept4, SYS_connect, SYS_futex, SYS_poll, SYS_ppoll, SYS_select, SYS_pselect6, SYS_epoll_wait,
         SYS_epoll_pwait, SYS_epoll_pwait2, SYS_wait4, SYS_waitid, SYS_pause, SYS_rt_sigsuspend, SYS_rt_sigtimedwait,
         SYS_semop, SYS_semtimedop, SYS_msgrcv, SYS_flock, SYS_sched_yield, SYS_setsockopt, SYS_rename, SYS_renameat,
-        SYS_renameat2, SYS_unlink, SYS_unlinkat};
+        SYS_renameat2, SYS_unlink, SYS_unlinkat, SYS_inotify_init, SYS_inotify_init1, SYS_inotify_add_watch,
+        SYS_inotify_rm_watch};
     struct sock_filter start[] = {
         LOAD(offsetof(struct seccomp_data, arch)), IF(BPF_JEQ, AUDIT_ARCH_X86_64, 1, 0), ALLOW,
         LOAD(offsetof(struct seccomp_data, nr))};

@@ -17,7 +17,7 @@ static struct program *program_of(struct thread *one) { return &(find_thread(one
 static bool in_request(void) { return __atomic_load_n(&page->generation, __ATOMIC_ACQUIRE); }
 static bool is_daemon(void) { return takes_turns; }
 static uint32_t program_hash(void) { return program_of(caller)->hash; }
-static int64_t agreed_wall_ns(void) { return page->time_us * 1000; }
+static int64_t shown_wait_ns(void) { return 0; }
 
 static bool is_root(void) {
     if (!in_request() || caller->user_generation != page->generation) {

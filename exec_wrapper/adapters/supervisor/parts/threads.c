@@ -29,6 +29,8 @@ struct thread {
     struct user_regs_struct entry;
     bool is_cut;          /* it is held before a point, and comes after all others; see turns.c */
     bool has_slept;
+    bool is_sending;      /* see `tick_for_message` */
+    int poll_count;       /* in this turn; see `has_yielded` */
     uint64_t poll_mark;
     int call_file, runs_file, stat_file;
     int given_signal;     /* the last that the adapter has sent to its process */
@@ -43,6 +45,7 @@ struct thread {
 
 static struct thread *threads; /* the oldest is first */
 static bool takes_turns;
+static int control; /* the socket for commands */
 static pid_t roots[ROOTS_MAX], listed_at_id;
 static int root_count;
 static int64_t active_ns; /* the real time at which a traced thread was last seen to run */

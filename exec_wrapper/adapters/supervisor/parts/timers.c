@@ -13,7 +13,8 @@ struct kernel_sigevent { uint64_t value; int signal, how, thread; };
 static struct timer {
     pid_t process;
     enum timer_kind kind;
-    int id; /* or the descriptor */
+    int id;       /* or the descriptor */
+    int64_t mark; /* of a timerfd */
     int64_t deadline_ns, interval_ns;
     struct kernel_sigevent event;
     struct timer *next;
@@ -24,7 +25,7 @@ static struct timer *timer_of(pid_t process, enum timer_kind kind, int id, bool 
     while (*place && ((*place)->process != process || (*place)->kind != kind || (*place)->id != id)) place = &(*place)->next;
     if (*place || !creates) return *place;
     if (!(*place = malloc(sizeof **place))) fail("malloc");
-    **place = (struct timer){process, kind, id, NEVER};
+    **place = (struct timer){process, kind, id, 0, NEVER};
     return *place;
 }
 
@@ -42,10 +43,52 @@ static int borrow(pid_t process, int descriptor) {
     return close(handle), errno = saved, file;
 }
 
-static int borrow_timer_file(pid_t process, int descriptor) {
+/* A timerfd may be inherited, duplicated or sent. So it is known by a *mark*, which the kernel keeps as its interval,
+ * and `process` and `id` only say where it was last seen. The mark is 0 until the timer is set. */
+static int borrow_timer_file(pid_t process, int descriptor, int64_t *mark) {
+    struct itimerspec setting = {0};
     int file = borrow(process, descriptor);
-    if (file >= 0 && timerfd_gettime(file, &(struct itimerspec){0})) close(file), file = -1;
+    if (file >= 0 && timerfd_gettime(file, &setting)) close(file), file = -1;
+    return *mark = setting.it_interval.tv_sec, file;
+}
+
+static struct timer *marked_timer(int64_t mark) {
+    struct timer *one = timers;
+    while (one && !(one->kind == TIMER_FILE && one->mark == mark)) one = one->next;
+    return one;
+}
+
+static int borrow_if_marked(struct timer *timer, pid_t process, int descriptor) {
+    int64_t mark;
+    int file = borrow_timer_file(process, descriptor, &mark);
+    if (file >= 0 && mark != timer->mark) close(file), file = -1;
+    if (file >= 0) timer->process = process, timer->id = descriptor;
     return file;
+}
+
+/* Returns a copy of the timer's file, or -1 if no process has it open. */
+static int find_timer_file(struct timer *timer) {
+    int file = borrow_if_marked(timer, timer->process, timer->id);
+    for (struct thread *one = threads; one && file < 0; one = one->next) {
+        char path[32];
+        sprintf(path, "/proc/%d/fd", one->id);
+        DIR *descriptors = one->is_traced && one->id == one->process ? opendir(path) : NULL;
+        for (struct dirent *entry; descriptors && file < 0 && (entry = readdir(descriptors));)
+            if (*entry->d_name != '.') file = borrow_if_marked(timer, one->id, atoi(entry->d_name));
+        if (descriptors) closedir(descriptors);
+    }
+    return file;
+}
+
+/* Call this when a process may have lost a descriptor, or with -1 any. A timer that is not set needs no record. */
+static void forget_timer_files(pid_t process, int descriptor) {
+    for (struct timer **place = &timers, *one; (one = *place);) {
+        bool is_doubtful = one->kind == TIMER_FILE && one->process == process && (descriptor < 0 || one->id == descriptor);
+        int file = is_doubtful && one->deadline_ns != NEVER ? find_timer_file(one) : -1;
+        if (file >= 0) close(file);
+        if (is_doubtful && file < 0) *place = one->next, free(one);
+        else place = &one->next;
+    }
 }
 
 static long report_timer(struct thread *one, const struct timer *timer, uint64_t address, int64_t unit_ns) {
@@ -70,6 +113,22 @@ static long set_timer(struct thread *one, struct timer *timer, uint64_t wanted, 
 }
 
 /* Returns whether the call was answered. */
+static bool use_timer_file(struct thread *one, struct user_regs_struct *call) {
+    static int64_t last_mark;
+    int64_t mark;
+    int file = borrow_timer_file(one->process, call->rdi, &mark);
+    if (file < 0) return false;
+    struct timer *timer = marked_timer(mark);
+    if (call->orig_rax == SYS_timerfd_gettime) return close(file), answer(call, report_timer(one, timer, call->rsi, 1));
+    if (!timer) {
+        forget_timer_files(one->process, call->rdi);
+        timer = timer_of(one->process, TIMER_FILE, call->rdi, true), timer->mark = ++last_mark;
+    }
+    timerfd_settime(file, 0, &(struct itimerspec){.it_interval.tv_sec = timer->mark}, NULL); /* This drops unread ticks. */
+    return close(file), answer(call, set_timer(one, timer, call->rdx, call->r10, 1, call->rsi & TFD_TIMER_ABSTIME));
+}
+
+/* Returns whether the call was answered. */
 static bool use_timer(struct thread *one, struct user_regs_struct *call) {
     struct timer *timer;
     switch (call->orig_rax) {
@@ -88,28 +147,21 @@ static bool use_timer(struct thread *one, struct user_regs_struct *call) {
         timer = timer_of(one->process, POSIX_TIMER, call->rdi, false);
         return timer && answer(call, set_timer(one, timer, call->rdx, call->r10, 1, call->rsi & TIMER_ABSTIME));
     case SYS_timer_gettime:
-    case SYS_timerfd_gettime:
-        timer = timer_of(one->process, call->orig_rax == SYS_timer_gettime ? POSIX_TIMER : TIMER_FILE, call->rdi, false);
+        timer = timer_of(one->process, POSIX_TIMER, call->rdi, false);
         return timer && answer(call, report_timer(one, timer, call->rsi, 1));
     case SYS_timer_delete:
         return delete_timers(one->process, 1 << POSIX_TIMER, call->rdi & INT32_MAX), false;
-    case SYS_timerfd_settime:;
-        int file = borrow_timer_file(one->process, call->rdi);
-        if (file < 0) return false;
-        timerfd_settime(file, 0, &(struct itimerspec){0}, NULL), close(file); /* This drops the ticks that are unread. */
-        timer = timer_of(one->process, TIMER_FILE, call->rdi, true);
-        return answer(call, set_timer(one, timer, call->rdx, call->r10, 1, call->rsi & TFD_TIMER_ABSTIME));
+    case SYS_timerfd_gettime: case SYS_timerfd_settime: return use_timer_file(one, call);
     }
     return false;
 }
 
-static bool creates_timer(long number) { return number == SYS_timer_create || number == SYS_timerfd_create; }
+static bool creates_timer(long number) { return number == SYS_timer_create; }
 
 static void note_new_timer(struct thread *one, long result) {
     const struct user_regs_struct *call = &one->entry;
     int id;
     if (result < 0) return;
-    if (call->orig_rax == SYS_timerfd_create) return delete_timers(one->process, 1 << TIMER_FILE, result);
     if (is_cpu_clock(call->rdi) || !read_memory(one, call->rdx, &id, sizeof id)) return;
     struct timer *timer = timer_of(one->process, POSIX_TIMER, id, true);
     timer->event = (struct kernel_sigevent){id, SIGALRM, SIGEV_SIGNAL};
@@ -133,7 +185,7 @@ static void fire(struct timer *timer) {
     if (timer->kind == ALARM) kill(timer->process, SIGALRM);
     if (timer->kind == POSIX_TIMER) send_timer_signal(timer);
     if (timer->kind != TIMER_FILE) return;
-    int file = borrow_timer_file(timer->process, timer->id);
+    int file = find_timer_file(timer);
     if (file < 0) timer->deadline_ns = NEVER;
     else if (ioctl(file, SET_TICKS, &count)) fail("a timerfd needs a kernel with CONFIG_CHECKPOINT_RESTORE");
     else close(file);

@@ -4,10 +4,13 @@
  * blocked or held, the next one by age gets the turn. A thread that has sent something continues only when the databases
  * are idle, so a reply has always arrived when the thread looks for it.
  *
+ * No decision depends on real time, so a thread that computes keeps the turn until the adapter gives up on the run.
+ *
  * A *point* is a call that may begin a change of a store. The adapter counts points, and can end a run before one.
  */
 
 #define MARK_BYTES_MAX 256
+#define POLLS_MAX 16 /* in one turn */
 
 static pid_t turn, last_turn;
 static bool has_sent;
@@ -23,7 +26,7 @@ static void resume(struct thread *one) {
 }
 
 static void give_turn(struct thread *one) {
-    turn = last_turn = one->id;
+    turn = last_turn = one->id, one->poll_count = 0;
     has_sent = one->is_in_call, one->is_cut = false; /* A call before which it was held may send something. */
     resume(one);
 }
@@ -36,21 +39,26 @@ static struct thread *next_held(bool is_cut) {
     return one;
 }
 
-/* A thread that polls in a loop, as Node.js does for its pool, would otherwise keep the turn. */
-static bool has_yielded(const struct thread *one, long result) {
+/* A thread that polls in a loop, as Node.js does for its pool, would otherwise keep the turn. Its polls need not be
+ * empty: a descriptor may stay ready until another thread has run. */
+static bool has_yielded(struct thread *one, long result) {
     switch (one->entry.orig_rax) {
     case SYS_sched_yield: case SYS_nanosleep: case SYS_clock_nanosleep: case SYS_wait4: case SYS_waitid:
     case SYS_epoll_wait: case SYS_epoll_pwait: case SYS_epoll_pwait2:
     case SYS_poll: case SYS_ppoll: case SYS_select: case SYS_pselect6:
-        return result == 0;
+        return result == 0 || ++one->poll_count >= POLLS_MAX;
+    case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: case SYS_accept: case SYS_accept4: case SYS_flock:
+    case SYS_fcntl: case SYS_futex:
+        return (result == -EAGAIN || result == -ETIMEDOUT) && ++one->poll_count >= POLLS_MAX;
     }
     return false;
 }
 
+/* A command during a run means that the adapter has given up on it. */
 static void await_databases(void) {
-    int64_t end_ns = real_ns() + 10 * SECOND_NS; /* The supervisor must go on handling commands. */
-    for (long pause_ns = 10000; has_sent && !are_idle(false) && real_ns() < end_ns; pause_ns += pause_ns / 8)
-        nanosleep(&(struct timespec){0, pause_ns < 2000000 ? pause_ns : 2000000}, NULL);
+    enum { PAUSE_NS_MAX = 2000000 };
+    for (long pause_ns = 10000; has_sent && !are_idle(false); pause_ns += pause_ns < PAUSE_NS_MAX ? pause_ns / 8 : 0)
+        if (ppoll(&(struct pollfd){control, POLLIN}, 1, &(struct timespec){0, pause_ns}, NULL) > 0) break;
     has_sent = false;
 }
 
@@ -88,13 +96,32 @@ static uint64_t mark_of(struct thread *one) {
     return 0;
 }
 
+static bool leads_to_database(const struct thread *one, int descriptor) {
+    struct sockaddr_un peer;
+    socklen_t size = sizeof peer;
+    int file = borrow(one->process, descriptor);
+    bool is_connected = file >= 0 && !getpeername(file, (struct sockaddr *)&peer, &size);
+    return close(file), is_connected && (is_database_address(&peer, size) || is_database_port(&peer, size));
+}
+
+/* Call this for each call of the thread with the turn. How many calls a long message takes depends on the load, so only
+ * the first is a tick, until the thread reads. */
+static void tick_for_message(struct thread *one, bool is_point) {
+    switch (one->entry.orig_rax) {
+    case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: one->is_sending = false; break;
+    case SYS_write: case SYS_writev: case SYS_sendto: case SYS_sendmsg:
+        if (is_point && !one->is_sending && leads_to_database(one, one->entry.rdi)) one->is_sending = true, tick();
+    }
+}
+
 /* Counts a point, and returns whether the thread must stop before it.
  *
  * What a thread does first after a sleep is taken for its *poll*. When a worker polls again, it has no job in hand. */
 static bool stops_at_point(struct thread *one) {
     uint64_t mark = mark_of(one);
+    tick_for_message(one, mark);
     if (!mark) return false;
-    busy_since_ns = real_ns(); /* A loop with points is cut by their count, which does not depend on the load. */
+    busy_since_ns = real_ns();
     if (one->has_slept) one->poll_mark = mark, one->has_slept = false;
     if (++point_count > point_limit) stopped_at = mark == one->poll_mark && mark > 1 ? AT_POLL : AT_POINT;
     return one->is_cut = stopped_at;

@@ -50,7 +50,7 @@ class Properties(PropertyManager):
 
 
 class File(FileResource):
-    """A file whose ETag is its SHA-256. Size and time would not do, because file times have whole seconds."""
+    """A file whose ETag is its SHA-256. Size and time would not do, because a client may set the time."""
 
     def get_creation_date(self) -> None:
         """Replicas do not keep it."""

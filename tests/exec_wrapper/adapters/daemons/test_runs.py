@@ -410,24 +410,109 @@ def test_a_cache_outside_the_stores_does_not_move_the_cut(cell: DaemonCell, tmp_
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("step", "keeps_turn"), [("fcntl.lockf(file, fcntl.LOCK_EX)", True), ("pass", False)])
-def test_a_slow_thread_keeps_its_turn_unless_it_only_spins(cell: DaemonCell, step: str, keeps_turn: bool) -> None:
+def test_a_slow_thread_keeps_its_turn(cell: DaemonCell) -> None:
     """Otherwise the order of threads would depend on the load of each server."""
-    script = f"""if True:
-        import fcntl, tempfile, threading
+    script = """if True:
+        import threading
         real_s = lambda: float(open("/proc/uptime").read().split()[0])
-        ready, file = threading.Event(), tempfile.TemporaryFile()
+        ready = threading.Event()
         threading.Thread(target=lambda: ready.wait() and push("ticks", "other")).start()
         ready.set()
-        for end_s in [real_s() + number / 2 for number in range(16)]:
-            while real_s() < end_s: pass
-            {step}
+        end_s = real_s() + 7
+        while real_s() < end_s: pass
         push("ticks", "slow")
     """
     cell.begin(count=1)
     cell.queue(f"exec({script!r}, {{'push': push}})")
     assert cell.wait_for(1) == ["None"]
-    assert cell.rows("ticks") == (["slow", "other"] if keeps_turn else ["other", "slow"])
+    assert cell.rows("ticks") == ["slow", "other"]
+
+
+def run_scripts(cell: DaemonCell, *scripts: str) -> list[str]:
+    """Return the `result` of each script, as a job."""
+    cell.queue(*(f"exec({script!r}, found := dict(globals())) or found['result']" for script in scripts))
+    return cell.wait_for(len(scripts), 20)
+
+
+def test_a_thread_that_keeps_polling_gives_up_its_turn(cell: DaemonCell) -> None:
+    script = """if True:
+        import select, threading
+        (ready, writing), (empty, _), done, result = os.pipe(), os.pipe2(os.O_NONBLOCK), [], 0
+        os.write(writing, b"x")
+        def wake(): os.read(waking[0], 1), done.append(1)
+        waking = os.pipe()
+        threading.Thread(target=wake).start()
+        os.write(waking[1], b"x")
+        while not done:
+            try: {}
+            except BlockingIOError: pass
+            result += 1
+    """
+    cell.begin()
+    counts = run_scripts(cell, script.format("select.select([ready], [], [])"), script.format("os.read(empty, 1)"))
+    assert (len(counts), cell.void_count) == (2, 0)
+    assert max(map(int, counts)) < 100
+
+
+def test_a_timerfd_fires_wherever_its_descriptor_goes(cell: DaemonCell) -> None:
+    script = """if True:
+        c, start, setting = ctypes.CDLL(None), time.monotonic(), (ctypes.c_long * 4)(0, 0, 2, 0)
+        reading, writing = os.pipe()
+        if not os.fork():
+            timer = c.timerfd_create(1, 0)
+            c.timerfd_settime(timer, 0, setting, None)
+            {}
+            c.timerfd_gettime(timer, setting)
+            os.write(writing, b"%d %d " % (setting[2], os.read(timer, 8)[0]))
+            os._exit(0)
+        result = os.read(reading, 99).decode() + str(round(time.monotonic() - start))
+    """
+    moves = (
+        "os.fork() and os._exit(0)",
+        "old, timer = timer, os.dup(timer); os.close(old)",
+        "old, timer = timer, os.dup(timer); os.close(old); c.timerfd_settime(c.timerfd_create(1, 0), 0, setting, None)",
+    )
+    cell.begin(count=1)
+    assert run_scripts(cell, *map(script.format, moves)) == ["2 1 2"] * 3
+
+
+@pytest.mark.parametrize("backend", SAMPLED)
+def test_jobs_that_follow_each_other_get_different_times(cell: DaemonCell, backend: str) -> None:
+    cell.begin(backend)
+    cell.queue(*["time.time_ns() // 1000"] * 5)
+    times = list(map(int, cell.wait_for(5)))
+    assert (len(times), times, cell.void_count) == (5, sorted(set(times)), 0)
+
+
+@pytest.mark.long
+def test_a_daemon_gets_only_the_notifications_of_kept_requests(cell: DaemonCell) -> None:
+    listener = """if True:
+        import select
+        from queue_site import connect, push
+        listening = connect()
+        listening.cursor().execute("LISTEN orders")
+        push("lives", "start")
+        while select.select([listening], [], []):
+            listening.poll()
+            while listening.notifies:
+                push("done", listening.notifies.pop(0).payload.strip())
+    """
+    notify = "query('SELECT pg_notify(?, ?)', 'orders', {!r})".format
+    cell.begin("postgresql", [sys.executable, "-c", listener], PYTHONPATH=str(HERE))
+    cell.wait(3)
+    cell.ask(notify("first"))
+    assert m.read_status(cell.decide(request(f"{notify('parked')}, call({LOOKUP!r})"))[1]).state == m.PARKED
+    cell.ask(notify("second"))
+    cell.decide(request(f"{notify('crashed')}, os._exit(1)"))
+    cell.lies_in = lambda payload, update: b"void" in payload
+    cell.decide(request(f"{notify('void')}, push('jobs', '')"))
+    cell.lies_in = lambda payload, update: False
+    cell.ask("[query('SELECT pg_notify(?, ?)', 'orders', '%7000d' % number) for number in range(100)] and 0")
+    # The gateway makes the lookup, and the request is then executed again.
+    done = cell.wait_for(103, 20)
+    assert [text for text in done if text != "parked"] == ["first", "second", *map(str, range(100))]
+    assert done.count("parked") <= 1
+    assert (cell.rows("lives"), cell.void_count) == (["start"], 1)
 
 
 def test_the_first_thread_gets_the_stop_signal_although_others_have_their_turns(cell: DaemonCell) -> None:
@@ -460,3 +545,31 @@ def test_a_daemon_is_restarted_if_an_undo_replaces_a_file_that_it_has_mapped(cel
     cell.queue("increase('counter')")
     assert cell.wait_for(2)[1:] == [str(ord("c"))]
     assert cell.ask("(DATA / 'counter').read_bytes()") == b"c"
+
+
+@pytest.mark.long
+def test_a_daemon_gets_only_the_file_events_of_kept_requests(cell: DaemonCell) -> None:
+    watcher = """if True:
+        import ctypes, os
+        from queue_site import DATA, push
+        c, created_or_deleted = ctypes.CDLL(None), 0x300
+        os.close(c.inotify_init1(os.O_CLOEXEC))
+        (DATA / "in").mkdir()
+        events = c.inotify_init()
+        assert c.inotify_add_watch(events, bytes(DATA / "missing"), created_or_deleted) == -1
+        assert c.inotify_add_watch(events, bytes(DATA / "in"), created_or_deleted) == 1
+        push("lives", "start")
+        while event := os.read(events, 4096):
+            push("done", event[16:].decode().strip(chr(0)))
+    """
+    cell.begin(command=[sys.executable, "-c", watcher], PYTHONPATH=str(HERE))
+    cell.wait(3)
+    cell.ask("write('in/first')")
+    cell.decide(request("write('in/crashed'), os._exit(1)"))
+    cell.ask("write('in/second')")
+    cell.lies_in = lambda payload, update: b"void" in payload
+    cell.decide(request("write('in/void')"))
+    cell.lies_in = lambda payload, update: False
+    cell.ask("[write(f'in/{number}') for number in range(400)] and 0")
+    assert cell.wait_for(402) == ["first", "second", *map(str, range(400))]
+    assert (cell.rows("lives"), cell.void_count) == (["start"], 1)

@@ -37,7 +37,7 @@ def test_replicas_agree_with_a_plain_record(shim_library: str, monkeypatch, seed
     with running(shim_library) as warm, running(shim_library) as other:
         for site in (warm, other):
             site.execute("[(notes / name).write_bytes(bytes(70_000)) for name in ('kept', 'brief')]")
-        times_s = dict.fromkeys(("kept", "brief"), make_context(warm.adapter.cursor() - 1).timestamp_us // 10**6)
+        times_us = dict.fromkeys(("kept", "brief"), make_context(warm.adapter.cursor() - 1).timestamp_us)
         for number in range(24):
             at, step = source.choice([0, 1, 69_999]), source.choice([0, 1, 1])
             name, expression = source.choice(
@@ -49,7 +49,7 @@ def test_replicas_agree_with_a_plain_record(shim_library: str, monkeypatch, seed
                 record[at] += step
                 assert (body(outcome.reply), bool(outcome.update)) == (str(record[at]), bool(step))
             if outcome.update:
-                times_s[name] = make_context(cursor).timestamp_us // 10**6
+                times_us[name] = make_context(cursor).timestamp_us
             write_back(notes_of(other))
             if way == "restarts":
                 other.adapter._service.kill_application()
@@ -62,7 +62,7 @@ def test_replicas_agree_with_a_plain_record(shim_library: str, monkeypatch, seed
                 assert other.execute(expression) == outcome
             for site in (warm, other):
                 assert (notes_of(site) / "kept").read_bytes() == record
-                assert {one: (notes_of(site) / one).stat().st_mtime for one in times_s} == times_s
+                assert {one: (notes_of(site) / one).stat().st_mtime_ns // 1000 for one in times_us} == times_us
         assert state_parts(warm.adapter) == state_parts(other.adapter)
 
 

@@ -202,7 +202,8 @@ def test_a_lookup_is_replayed_with_the_time_and_seed_of_its_answer(cell: Cell) -
     assert cell.claim(parked.id, 0).url == LOOKUP
     ended = cell.resume(parked, m.Answer(200, (), b"found"))
     _, before, answer, after = eval(body(ended.body))
-    assert (before[0], answer, after[0]) == (asked_s, "200 found", cell.now_us / 1e6)
+    ticked_s = (round(asked_s * 1e6) + 1) / 1e6  # It has created a file.
+    assert (before[0], answer, after[0]) == (ticked_s, "200 found", cell.now_us / 1e6)
     again = cell.submit(request(f"cached_call('{LOOKUP}')"))
     assert again.state == m.PARKED, "no worker may remember the answer"
     cell.claim(again.id, 0)

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -21,8 +22,11 @@ NAMES = sorted(f"{number * 7919 % 3001}" for number in range(3000))
 """They need several calls of getdents()."""
 
 
-def supervised(command: list[str], shim_library: str, place: Path, seed: bytes = SEED) -> str:
-    with closing(Shim(shim_library, place.with_name("run"))) as shim, shim.request(NOW_S * 1_000_000 + 250, seed):
+def supervised(
+    command: list[str], shim_library: str, place: Path, seed: bytes = SEED, stores: Sequence[str] = ()
+) -> str:
+    shim = Shim(shim_library, place.with_name("run"), 0, stores)
+    with closing(shim), shim.request(NOW_S * 1_000_000 + 250, seed):
         shim.set_settled_clock(START_NS)
         shim.reset_settled_time()
         with closing(Supervisor(path_beside(shim_library), shim.settled_clocks, takes_turns=False)) as supervisor:
@@ -46,7 +50,9 @@ def facts(shim_library: str, tmp_path: Path, linking: str, seed: bytes = SEED) -
         (place / "many" / name).touch()
     (place / "link").symlink_to(place / "write")
     output = supervised([str(program)], shim_library, place, seed)
-    times = {path.name: path.stat().st_mtime_ns / 1e9 for path in place.iterdir() if path.name not in ("many", "link")}
+    times = {
+        path.name: path.stat().st_mtime_ns // 1000 for path in place.iterdir() if path.name not in ("many", "link")
+    }
     return dict(line.split(":", 1) for line in output.splitlines()) | {"times": times}
 
 
@@ -56,12 +62,28 @@ def test_both_ways_give_the_same_facts(shim_library: str, tmp_path: Path) -> Non
     assert shown == facts(shim_library, tmp_path, "-rdynamic")
     assert shown["clock"] == f"{NOW_S}.000250000 {NOW_S}"
     assert shown["child"] == str(NOW_S)
-    assert shown["times"] == dict.fromkeys((*WRITTEN, "created"), NOW_S) | {"explicit": 7, "unchanged": 5}
+    assert shown["times"] == dict.fromkeys((*WRITTEN, "created"), NOW_S * 10**6 + 250) | {
+        "explicit": 7 * 10**6,
+        "unchanged": 5 * 10**6,
+    }
     assert shown["listing"].split() == [".", "..", *NAMES]
     assert shown["stat"] == shown["fstat"] == shown["fstatat"] == shown["through /proc"] != shown["lstat"]
     assert (shown["uname"], shown["processors"], shown["kill"]) == ("localhost 5.10.0", "1", "0")
     other = facts(shim_library, tmp_path, "-static", bytes(32))
     assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom", "pid"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("linking", ["-static", "-rdynamic"])
+def test_the_clock_ticks_when_something_gets_a_name_in_a_store(shim_library: str, tmp_path: Path, linking: str) -> None:
+    need("gcc")
+    program, place = tmp_path / "names", tmp_path / "files"
+    (place / "store").mkdir(parents=True)
+    subprocess.run(["gcc", linking, "-o", program, Path(__file__).with_name("names.c")], check=True)
+    lines = supervised([str(program)], shim_library, place, stores=[str(place / "store")]).splitlines()
+    ticks = {call: int(step_ns) for call, _, step_ns in (line.rpartition(" ") for line in lines)}
+    assert len(ticks) == 20
+    assert ticks == {call: 0 if call.startswith("no ") else 1000 for call in ticks}
 
 
 def test_a_static_program_can_be_signalled_by_its_agreed_id_after_an_exec(shim_library: str, tmp_path: Path) -> None:

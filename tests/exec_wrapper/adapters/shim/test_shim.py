@@ -134,7 +134,7 @@ result = os.stat("created").st_ctime
     assert run(code) == NOW_S
     times = {name: (tmp_path / name).stat().st_mtime for name in [*names, "created", "dated"]}
     assert times.pop("opened") > NOW_S
-    assert times.pop("dated") == 5
+    assert times.pop("dated") == 5.5
     assert set(times.values()) == {NOW_S}
 
 

@@ -101,6 +101,14 @@ def test_owner_mode_and_whole_seconds_are_state(pair) -> None:
     assert (status.st_uid, status.st_gid, status.st_mode, status.st_mtime_ns) == (33, 34, 0o104750, 10**19)
 
 
+def test_a_time_in_whole_microseconds_is_state(pair) -> None:
+    (path := pair[0].root / "file").write_text("text")
+    for time_ns in (7_000_001_000, 7_000_002_000):
+        os.utime(path, ns=(0, time_ns))
+        assert replicate(*pair)
+        assert (pair[1].root / "file").stat().st_mtime_ns == time_ns
+
+
 @pytest.mark.slow
 def test_changes_after_a_queue_overflow_are_found(pair) -> None:
     root = pair[0].root

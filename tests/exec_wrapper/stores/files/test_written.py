@@ -21,7 +21,8 @@ from exec_wrapper.adapters.shim import LOGGED_WRITES_MAX, Shim
 from exec_wrapper.protocol.description import Command, Periodic, StoreSpec
 from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
 from exec_wrapper.stores.files.edits import FILE, decode_update
-from exec_wrapper.stores.store import Change
+from exec_wrapper.stores.files.store import FileStore
+from exec_wrapper.stores.store import Change, StoreError
 from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute
 from tests.exec_wrapper.scrub.replicas import damage_in
 from tests.exec_wrapper.stores.file_subject import FileSubject, stamp
@@ -301,9 +302,7 @@ class History:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize(
-    "kind", ["ext4", "overlay", "tmpfs", "whole seconds", "without watches", long("known mappings")]
-)
+@pytest.mark.parametrize("kind", ["ext4", "overlay", "tmpfs", "without watches", long("known mappings")])
 def test_generated_writes_give_the_updates_of_a_full_comparison(disk, tmp_path, shim_library, kind, seed) -> None:
     with mounted(kind, disk) as top, ExitStack() as stack:
         options = {"file_watches_max": 0} if kind == "without watches" else {}
@@ -315,6 +314,11 @@ def test_generated_writes_give_the_updates_of_a_full_comparison(disk, tmp_path, 
             history.step()
         if is_tracked and kind != "known mappings":
             assert min(history.counts["partial"], history.counts["full"]) > 80, history.counts
+
+
+def test_a_disk_that_keeps_only_whole_seconds_is_refused(disk, tmp_path) -> None:
+    with mounted("whole seconds", disk) as top, pytest.raises(StoreError, match="keeps only whole seconds"):
+        FileStore("files", top, tmp_path / "shadow").open()
 
 
 @pytest.mark.parametrize("is_last", [False, True])
