@@ -31,6 +31,7 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
     update_limit = options.refresh_updates_max + 1
     values = sum(len(record.values) for record in core.parts.requests.records(1))
     unordered = server.agreement.undelivered_count if isinstance(server.agreement, Node) else 0
+    is_complete = len(core.cell.live_servers) == core.cell.mode.server_count
     is_lowest = server.number == min(core.cell.live_servers)
     found = {
         f"it is still {core.member_state.value}": core.member_state is not MemberState.SERVING,
@@ -41,7 +42,8 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
         "an export is under way": core.parts.export.is_under_way,
         "a fresh domain is under way": core.parts.need.fresh is not None,
         "a recovery is under way": core.cell.recoveries.current is not None,
-        "a recovery is owed": core.cell.recoveries.debt > 0,
+        # One that has left out a server is repeated only when all servers are back.
+        "a recovery is owed": core.cell.recoveries.debt > 0 and is_complete,
         # A roll-out has kept it back, or who orders it has come back just now and counts more updates than the others.
         "a recovery is due": is_lowest and core.parts.recovery.is_due(server.world.now_ms),
         "a dissenter is to be replaced": core.parts.settling is not None
