@@ -54,6 +54,7 @@ nav:
       - serve/databases.md
       - serve/mail-calls-jobs.md
       - serve/background.md
+      - serve/kept-servers.md
       - serve/environment.md
       - serve/postgresql.md
       - serve/postgresql-transactions.md
@@ -158,6 +159,7 @@ nav:
               - internals/rules/recovery.md
               - internals/rules/outside.md
               - internals/rules/daemons.md
+              - internals/rules/kept-servers.md
               - internals/rules/versions.md
           - pbft and rebft:
               - internals/rules/pbft-assumptions.md

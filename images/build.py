@@ -471,6 +471,7 @@ def describe_image(
         url=msgspec.UNSET if definition.service is None else definition.service.url,
         container=definition.container.origin if definition.container else msgspec.UNSET,
         executes_groups=True if definition.service and definition.service.executes_groups else msgspec.UNSET,
+        keeps_server=True if definition.service and definition.service.keeps_server else msgspec.UNSET,
         go_programs=msgspec.convert(changed, tuple[ChangedProgram, ...]) if changed else msgspec.UNSET,
     )
 

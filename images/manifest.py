@@ -108,6 +108,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The longest timeout of a management command."""
     executes_groups: bool | msgspec.UnsetType = msgspec.UNSET
     """Present if the cell may send the image envelopes of grouped writes."""
+    keeps_server: bool | msgspec.UnsetType = msgspec.UNSET
+    """Present if the memory of the service's server is state, so that every domain must execute."""
     url: str | msgspec.UnsetType = msgspec.UNSET
     """From the service description."""
     container: ContainerOrigin | msgspec.UnsetType = msgspec.UNSET

@@ -121,6 +121,7 @@ class WrappedService(msgspec.Struct, frozen=True):
     """The guest's path of a lock file in the recipe, whose packages are installed next to it."""
     executes_groups: bool = False
     url: str = ""
+    keeps_server: bool = False
 
     def __repr__(self) -> str:
         return f"WrappedService(secrets={sorted(self.secrets)})"

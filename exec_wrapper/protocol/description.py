@@ -328,6 +328,8 @@ class Description:
     """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
     go_programs: list[GoProgram] = field(default_factory=list)
     """The setup finds these."""
+    keeps_server: bool = False
+    """The one process that is no database runs like a daemon, and its memory is state."""
     https_address: str = ""
     """If set, it replaces `http_address` for a request whose client has used HTTPS. It speaks plain HTTP too."""
 

@@ -160,6 +160,7 @@ def define_service(
         lock.path if lock else "",
         executes_groups(service),
         url=service.url,
+        keeps_server=service.is_kept,
     )
     return ImageDefinition(service.name, recipe, None, False, directory, wrapped, container)
 
@@ -280,6 +281,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         agreed_monotonic_clock=service.agreed_monotonic_clock,
         stray_changes=service.stray_changes,
         settle_ms=service.horizon_s and service.horizon_s * 1000,
+        keeps_server=service.is_kept,
         has_own_network=True,
         leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),
@@ -332,7 +334,7 @@ def read_prefixes(service: ServiceDescription) -> list[str]:
 def executes_groups(service: ServiceDescription) -> bool:
     """Return whether writes may be grouped: nothing must happen between two, and no read may look like one."""
     has_similar_reads = any(prefix.encode().startswith(groups.METHODS) for prefix in read_prefixes(service))
-    return not (service.served_database or has_similar_reads) and service.restart_after == "never"
+    return not (service.served_database or has_similar_reads or service.is_kept) and service.restart_after == "never"
 
 
 def database_server(

@@ -520,6 +520,13 @@ class ServiceDescription(Struct, frozen=True):
     """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
     settle_s: Annotated[int, Meta(ge=0, le=300)] | None = None
     """This much of the application's time passes at once after each reply. Its writes belong to that request."""
+    server: Literal["replaceable", "kept"] = "replaceable"
+    """The memory and the timers of a kept server are state, and every domain executes it."""
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the service has a kept server."""
+        return self.server == "kept"
 
     @property
     def variable_owners(self) -> dict[tuple[str | int, ...], ServiceDescription | Daemon]:
@@ -543,7 +550,9 @@ class ServiceDescription(Struct, frozen=True):
 
     @property
     def horizon_s(self) -> int | None:
-        """`settle_s`, or its default. None if the application runs on the real clock."""
+        """`settle_s`, or its default. None if the application runs on the real clock, or is kept."""
+        if self.is_kept:
+            return None
         return (SETTLE_S if self.node and self.settle_s is None else self.settle_s) or None
 
     @property

@@ -281,6 +281,10 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
         report.error(("service", "listen"), message, 'write listen = "http"')
     if not report.is_given(("service", "determinism")):
         service = replace(service, determinism="best-effort")
+    is_fit = config.cell.mode == "spare" and service.determinism == "best-effort"
+    if not is_fit and any(manifest.keeps_server is True for manifest in manifests):
+        message = 'the image has a kept server, which needs mode = "spare" and determinism = "best-effort"'
+        report.error(("service", "image"), message, 'write these, or build the image with server = "replaceable"')
     if not report.is_given(("http", "forwarded_headers")):
         http = replace(http, forwarded_headers=True)
     times = config.timeouts

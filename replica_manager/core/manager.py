@@ -246,6 +246,33 @@ class ManagerCore:
         recovery.prepares_switches = plans_restarts
         return None if recovery.unprepared == recovery.prepared else recovery.unprepared
 
+    def keep_server(self, *, is_kept: bool) -> None:
+        """Note whether the service has a kept server, so that all domains execute every request (J1)."""
+        if self.parts.settling is None:
+            return
+        self.parts.faults.keeps_server = self.parts.need.keeps_server = self.parts.settling.presence.is_kept = is_kept
+        for feed in self.parts.feeds.values():
+            feed.remembers_from = (feed.remembers_from or max(self.cell.sequence + 1, feed.cursor)) if is_kept else 0
+
+    @property
+    def keeps_server(self) -> bool:
+        """Whether the service has a kept server."""
+        return self.parts.faults.keeps_server
+
+    def without_server(self) -> list[DomainId]:
+        """Return the domains that are not known to have the kept server, if there is one."""
+        return self.parts.settling.presence.lacking() if self.parts.settling and self.keeps_server else []
+
+    def take_absent(self, now_ms: int) -> list[DomainId]:
+        """Return the domains that lack the kept server, if it must be restarted for them now (J3)."""
+        settling = self.parts.settling
+        return settling.disputes.grant_restart(settling.presence.absent(), now_ms) if settling else []
+
+    def on_server_stopped(self) -> None:
+        """Note that the kept server has stopped."""
+        if self.parts.settling:
+            self.parts.settling.presence.on_stopped()
+
     def on_switch_prepared(self, fresh: DomainId) -> None:
         """Let the recovery switch to `fresh`, because that job is done."""
         self.parts.recovery.prepared = fresh

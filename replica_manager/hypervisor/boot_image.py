@@ -49,6 +49,13 @@ def has_generic_adapter(config: Config, image: str) -> bool:
     return open_catalog(config).resolve(image, is_fault_injection_allowed=True).manifest.has_generic_adapter
 
 
+def keeps_server(config: Config, image: str) -> bool:
+    """Return whether a domain of this image has a kept server. Raises as `has_generic_adapter` does."""
+    if runs_command(config):
+        return False
+    return open_catalog(config).resolve(image, is_fault_injection_allowed=True).manifest.keeps_server is True
+
+
 def runs_command(config: Config) -> bool:
     """Return whether domains run `[service] command` directly on this host instead of booting an image."""
     return config.hypervisor.driver == "subprocess" and bool(config.service.command)

@@ -120,7 +120,8 @@ class HealthMonitor:
         booting = {member.number for member, report in reports.items() if report.is_booting}
         # A clean domain holds the state, is not suspected, and is on a server that is not booting.
         clean = [record for record in copies(cell) if not record.suspicion and record.server not in booting]
-        relied_on = Role.PASSIVE if cell.mode.has_passive_replicas else Role.ACTIVE
+        has_passive = cell.mode.has_passive_replicas and not core.keeps_server
+        relied_on = Role.PASSIVE if has_passive else Role.ACTIVE
         status = core.status()
         oldest = core.request(status.stable + 1)
         held = core.held_by_restart() or next((request for request in core.unanswered() if request.is_held), None)
@@ -144,6 +145,7 @@ class HealthMonitor:
             lacking=tuple(
                 sorted(set(cell.live_servers) - {record.server for record in clean if record.role is relied_on})
             ),
+            without_server=tuple(core.without_server()),
             awaited_servers=silent if core.settings.witness_count and have_last_copies(cell, silent) else (),
             is_reboot_pending=bool(cell.revival.wanted_at) or status.is_paused,
             has_unapplied_update=has_unapplied_update,

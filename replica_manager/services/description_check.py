@@ -78,8 +78,9 @@ _NOT_WITH_SERVE: Final = (
     *WEB_SECTIONS,
     *("mariadb", "redis", "process", "worker", "daemon", "mail", "outside", "replies"),
     *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
-    *("fixed_addresses", "agreed_monotonic_clock", "stray_changes", "settle_s"),
+    *("fixed_addresses", "agreed_monotonic_clock", "stray_changes", "settle_s", "server"),
 )
+_NOT_WITH_KEPT: Final = ("daemon", "reads", "restart_after", "settle_s")
 _WITH_NFS: Final = ("name", "summary", "release", "memory_mib", "disk_mib", "secrets", "nfs")
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
@@ -133,6 +134,7 @@ def _check_wrapped(service: ServiceDescription, path: Path, report: Report) -> N
     _check_redis(service, report)
     _check_workers(service, report)
     _check_daemons(service, report)
+    _check_kept(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_database_access(service, path.parent, report)
@@ -401,6 +403,15 @@ def _check_daemons(service: ServiceDescription, report: Report) -> None:
             uses = ((*path, "command"), (*path, "entrypoint"))
             report.error(path, "needs a `command`", 'write command = ["PROGRAM", "ARGUMENT"]', uses=uses)
         check_signal(daemon.stop_signal, (*path, "stop_signal"), report)
+
+
+def _check_kept(service: ServiceDescription, report: Report) -> None:
+    if not service.is_kept:
+        return
+    hint = 'remove it, or write server = "replaceable"'
+    for key in _NOT_WITH_KEPT:
+        if report.is_given((key,)):
+            report.error((key,), 'cannot be combined with server = "kept"', hint, uses=(("server",),))
 
 
 def _check_reads(service: ServiceDescription, report: Report) -> None:

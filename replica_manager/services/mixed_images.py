@@ -22,6 +22,7 @@ def require_equal_votes(catalog: Catalog, running: Collection[str], wanted: Coll
             for other in known:
                 if other.image_id in running:
                     _require_same_file_server(image, other)
+                    _require_no_kept_server(image, other)
                     _require_no_smaller_disk(image, other)
                     _require_same_times(image, other)
 
@@ -35,6 +36,12 @@ def _require_same_file_server(image: Image, former: Image) -> None:
     for key, hint in (("export", upgrade), ("root_squash", upgrade), ("revision", upgrade), ("quota_mib", keep)):
         if getattr(new, key) != getattr(old, key):
             raise ImageRefused(f"{image.image_id} cannot vote beside {former.image_id}: they differ in {key}.", hint)
+
+
+def _require_no_kept_server(image: Image, former: Image) -> None:
+    if True in (image.manifest.keeps_server, former.manifest.keeps_server):
+        message = f"{image.image_id} cannot vote beside {former.image_id}, because of a kept server."
+        raise ImageRefused(message, "Run `spare service upgrade` instead, which changes all replicas at once.")
 
 
 def _require_no_smaller_disk(image: Image, former: Image) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
-RULE_ID = r"[A-HK-Z]\d{1,2}"
+RULE_ID = r"[A-HJ-Z]\d{1,2}"
 INTERNALS = PROJECT / "docs/internals"
 RULE_PAGES = sorted(f"rules/{path.name}" for path in INTERNALS.glob("rules/*.md"))
 

@@ -23,6 +23,7 @@ from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.calls import OpenCall
 from exec_wrapper.adapters.supervisor import BEFORE_POLL, ENDED, IDLE, NEVER, SECOND_NS, Report, Supervisor, path_beside
 from exec_wrapper.protocol.description import Process
+from exec_wrapper.protocol.outside_messages import Answer
 from exec_wrapper.stores.files.mappings import mapped_paths
 from exec_wrapper.stores.files.selection import selections
 from exec_wrapper.stores.redis import RedisStore
@@ -41,8 +42,8 @@ _DATABASE_PAUSE_S = 0.001
 _LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
 _SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
 
-Spawn = Callable[[int, Supervisor], "subprocess.Popen[bytes]"]
-"""Starts the first process, given its tag."""
+Spawn = Callable[[int, Supervisor], "Iterator[subprocess.Popen[bytes]]"]
+"""Starts the processes, given their tag. The life ends with the first. Only a kept server has more, such as nginx."""
 
 
 class Ending(NamedTuple):
@@ -76,11 +77,13 @@ class KeptDaemon:
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
         self._supervisor = Supervisor(program, self._shim.daemon_clocks, True, _IDS_APART * (number - 1), paths)
+        self._children: list[subprocess.Popen[bytes]] = []
         try:
-            self._child = spawn(self._tag, self._supervisor)
+            self._children += spawn(self._tag, self._supervisor)
         except BaseException:
-            self._supervisor.close()
+            self._end_processes()
             raise
+        self._child = self._children[0]
         self.time_us, self.budget = time_us, budget
         self.history = ""
         """See `Life.history`."""
@@ -110,10 +113,13 @@ class KeptDaemon:
         """End all its processes."""
         for database, own in zip(self._databases, self._sessions, strict=True):
             database.kept_sessions = set(database.kept_sessions) - own
-        if self._child.returncode is None:
-            process_table.send_signal([self._child.pid], signal.SIGKILL)
+        self._end_processes()
+
+    def _end_processes(self) -> None:
+        process_table.send_signal([child.pid for child in self._children if child.returncode is None], signal.SIGKILL)
         self._supervisor.close()
-        self._child.wait()
+        for child in self._children:
+            child.wait()
         process_table.kill_all(process_table.tagged(self._tag))
         self._upkeep.notifications.forget_daemon(self._number)
 
@@ -149,22 +155,22 @@ class KeptDaemon:
             if report.state == IDLE and self.signal_us is not None and self._signal():
                 continue
             failure = self._end_of_life(report)
-            if failure is not None and (report.state == ENDED or self._may_pause()):
+            if failure is not None and (report.state == ENDED or self.may_pause()):
                 self.time_us = self._shim.time_us
                 return Ending(has_exited=True, is_cut=False, due_us=0, failure=failure)
             if report.state != IDLE:  # It has used its points. Go on, point by point, until it can be cut.
                 is_cut, limit = True, report.point_count
                 is_ready = report.state == BEFORE_POLL or limit > last_limit
-                if not (is_ready and self._may_pause()):
+                if not (is_ready and self.may_pause()):
                     continue
             elif self.calls:  # It waits for an answer from outside, which only a later run can bring.
-                if not self._may_pause():
-                    self._refuse_calls()
+                if not self.may_pause():
+                    self.refuse_calls()
                     continue
             elif supervisor.now_ns < (until_ns := end_ns if self.signal_us is None else self._killed_at_ns):
                 supervisor.skip_to(min(report.due_ns, until_ns))  # Fire its next timer, or go to the end.
                 continue
-            elif not self._may_pause():  # It sleeps in a transaction, so its clock must run ahead.
+            elif not self.may_pause():  # It sleeps in a transaction, so its clock must run ahead.
                 if report.due_ns > end_ns + _AHEAD_NS + timeout_ns:
                     raise JobFailed("it keeps a transaction open while it waits")
                 supervisor.skip_to(report.due_ns)
@@ -177,6 +183,27 @@ class KeptDaemon:
             self._signal()
             is_cut = False
             limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
+
+    def step(self, on_wait: Callable[[], None]) -> int | None:
+        """Run for one budget of points without moving the clock. If it is then idle, return the time to its next timer.
+
+        Raises:
+            RequestFailed: as `run` does.
+        """
+        report = self._await_idle(self._point_count + self.budget, on_wait, lambda: None)
+        self.time_us = self._shim.time_us
+        return max(report.due_ns - self._supervisor.now_ns + 999, 0) // 1000 if report.state in (IDLE, ENDED) else None
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether its first process has ended."""
+        return self._child.poll() is not None
+
+    def leap(self, time_us: int) -> None:
+        """Move its clock forward. The timers that are due by then fire in its next step."""
+        self._supervisor.skip_to(self._supervisor.now_ns + (time_us - self.time_us) * 1000)
+        self._supervisor.halt()
+        self.time_us = self._shim.time_us
 
     def is_ahead(self, last_us: int) -> bool:
         """Return whether it must wait for the agreed time."""
@@ -231,7 +258,7 @@ class KeptDaemon:
                 due_ns = report.now_ns + (due_us - self._shim.time_us) * 1000 if due_us else NEVER
                 return report._replace(due_ns=min(report.due_ns, due_ns))
 
-    def _may_pause(self) -> bool:
+    def may_pause(self) -> bool:
         """Return whether other requests can use the stores now."""
         if self._paused_at != self._point_count:
             if any(store.has_open_transaction() for store in self._databases) or _holds_sqlite_lock(self._tag):
@@ -239,11 +266,16 @@ class KeptDaemon:
             self._paused_at = self._point_count
         return True
 
-    def _refuse_calls(self) -> None:
-        exits, cause = self._upkeep.exits, "its daemon had a transaction open; commit before a lookup or an effect"
+    def refuse_calls(
+        self, cause: str = "its daemon had a transaction open; commit before a lookup or an effect"
+    ) -> None:
+        """Answer all open calls with an error."""
         while self.calls:
-            call = self.calls.pop(0)
-            exits.answer(call, exits.refuse_call(call.call, cause))
+            self.answer_first_call(self._upkeep.exits.refuse_call(self.calls[0].call, cause))
+
+    def answer_first_call(self, answer: Answer) -> None:
+        """Have the answer delivered in its next step."""
+        self._upkeep.exits.answer(self.calls.pop(0), answer)
 
     def _signal(self) -> bool:
         """Send the stop signal to each process that has no parent in the daemon, and return whether one was new.

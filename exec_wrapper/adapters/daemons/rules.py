@@ -19,6 +19,8 @@ PAUSE_US_MAX = 60 * SECOND_US
 FAILURES_ALARMING = 3
 PLANNED_PAUSE_US = 3 * SECOND_US
 """After a planned stop, the cell has this long to replace a domain."""
+HELD_US = 60 * SECOND_US
+"""A kept server that was stopped for a stop of the cell takes no request for this long."""
 WALK_US_MAX = 10 * SECOND_US
 LAG_US = SECOND_US // 2
 """A leap ends this far before the agreed time, so it passes no deadline unless its run is later than that (Z3)."""
@@ -134,6 +136,11 @@ def before_restart(life: Life, now_us: int) -> Life:
         return life._replace(is_stopping=True)
     earlier_us = 0 if is_due(life, now_us) else life.not_before_us
     return life._replace(paused_us=now_us, not_before_us=max(earlier_us, now_us + PLANNED_PAUSE_US))
+
+
+def held(life: Life, now_us: int) -> Life:
+    """Return the record of a kept server that has stopped because the cell is about to stop (J5)."""
+    return life._replace(paused_us=now_us, not_before_us=now_us + HELD_US)
 
 
 def alarm_of(name: str, life: Life) -> str:

@@ -7,6 +7,8 @@ import signal
 import subprocess
 import time
 from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
 from exec_wrapper.adapters.container.server import Launch
@@ -15,6 +17,7 @@ from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.daemons.rules import Life, Step
 from exec_wrapper.adapters.errors import JobFailed, RequestFailed, RequestTimeout, StartFailed
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
+from exec_wrapper.adapters.http.processes import ServiceProcess
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.execution import Execution, Job
 from exec_wrapper.adapters.outside.keeper import Keeper
@@ -24,6 +27,7 @@ from exec_wrapper.adapters.supervisor import Supervisor
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Process
+from exec_wrapper.protocol.operator_requests import SERVER
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_FAILING, Notice
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.stores.files.selection import selections
@@ -52,7 +56,7 @@ class Daemons:
         """Park those that the container starts. Call this before the application starts."""
         self._upkeep, self._keeper, self._service = upkeep, keeper, upkeep.service
         description, container = upkeep.description, upkeep.description.container
-        lasting = container.lasting if container and container.runs_daemons else []
+        lasting = container.lasting if container and container.runs_daemons and not description.keeps_server else []
         specs: list[tuple[Process, int | None]] = [(spec, None) for spec in description.daemons]
         for index, daemon in enumerate(lasting):
             assert container is not None
@@ -64,6 +68,12 @@ class Daemons:
             parking.make_entry_file(description, "signals")
         self._service.shim.park([(daemon.digest, daemon.mark, daemon.detaches) for daemon in lasting])
         self._known = {spec.name: _Known(number, spec, index) for number, (spec, index) in enumerate(specs, 1)}
+        self._of_gateway = list(self._known)
+        self._application = [spec for spec in description.processes if not spec.is_database]
+        if description.keeps_server:
+            first = self._application[0]
+            grace_s = container.stop_grace_s if container else first.stop_grace_s
+            self._known[SERVER] = _Known(len(specs) + 1, replace(first, stop_grace_s=grace_s), None)
         self._kept: dict[str, KeptDaemon] = {}
         self._own_leftovers: dict[str, list[str]] = {}  # The pid files and sockets to remove when a daemon is killed.
         self._changes: deque[int] = deque(maxlen=_CHANGES_MAX)
@@ -86,17 +96,26 @@ class Daemons:
         while self._changes and self._changes[-1] >= sequence:
             self._changes.pop()
         for name in [name for name, daemon in self._kept.items() if daemon.sequence >= sequence]:
-            self._kill(name)
+            self.kill(name)
         self._may_have_lost_files = list(self._kept)
 
-    def _kill(self, name: str) -> None:
+    def has_missed_change(self, name: str) -> bool:
+        """Return whether another request has changed the state since the last run of a daemon."""
+        return name not in self._kept or (bool(self._changes) and self._changes[-1] > self._kept[name].sequence)
+
+    def kept(self, name: str) -> KeptDaemon:
+        """Return a daemon for which `own_history` is not None."""
+        return self._kept[name]
+
+    def kill(self, name: str) -> None:
+        """End the processes of a daemon, if it has any."""
         if (daemon := self._kept.pop(name, None)) is not None:
             daemon.kill()
         for inner in self._own_leftovers.pop(name, ()):
             assert self._service.container is not None
             self._service.container.tree.remove(inner)
 
-    def _own_history(self, name: str) -> str | None:
+    def own_history(self, name: str) -> str | None:
         """Return the history of this replica's daemon, or None if it has none.
 
         If an undo or an update has replaced a file that the daemon has open, this first kills the daemon.
@@ -106,35 +125,36 @@ class Daemons:
             paths = self._kept[name].open_paths() if name in self._kept else []
             gone = [path.removesuffix(" (deleted)") for path in paths if path.endswith(" (deleted)")]
             if any(store.holds(path) for store in selections(self._upkeep.description) for path in gone):
-                self._kill(name)
+                self.kill(name)
         return self._kept[name].history if name in self._kept else None
 
     # ── the records ──
 
-    def _life(self, name: str) -> Life:
+    def life(self, name: str) -> Life:
+        """Return the record of a daemon."""
         return rules.read_life(self._keeper.store, name)
 
     def waiting(self, timestamp_us: int) -> dict[str, str]:
         """Return the token of the next step of each daemon that has one."""
-        lives = ((name, self._life(name)) for name in self._known)
+        lives = ((name, self.life(name)) for name in self._of_gateway)
         return {m.DAEMON + name: life.token for name, life in lives if rules.is_due(life, timestamp_us)}
 
     def prepare_restart(self, timestamp_us: int) -> Verdict:
         """Have all daemons stop in their next runs. The status is 202 until they have, and 409 after a crash."""
-        lives = {name: rules.before_restart(self._life(name), timestamp_us) for name in self._known}
+        lives = {name: rules.before_restart(self.life(name), timestamp_us) for name in self._known}
         status = (200, b"OK")
         if any(life.history for life in lives.values()):
             status = (202, b"Accepted")
         elif any(life.failure for life in lives.values()):
             status = (409, b"Conflict")
-        changed = {rules.key_of(name): m.pack(life) for name, life in lives.items() if life != self._life(name)}
+        changed = {rules.key_of(name): m.pack(life) for name, life in lives.items() if life != self.life(name)}
         return Verdict(http.HttpReply(*status, [], []), dict(changed))
 
     def take_notices(self, repeats: bool = False) -> list[Notice]:
         """Return the condition about failing daemons, if it has changed."""
         if self._alarm_version == self._keeper.store.version and not repeats:
             return []
-        texts = filter(None, (rules.alarm_of(name, self._life(name)) for name in self._known))
+        texts = filter(None, (rules.alarm_of(name, self.life(name)) for name in self._known))
         earlier, self._alarm, self._alarm_version = self._alarm, "; ".join(texts), self._keeper.store.version
         return [Notice(DAEMON_FAILING, self._alarm)] if self._alarm != ("" if repeats else earlier) else []
 
@@ -145,25 +165,28 @@ class Daemons:
         job, now_us = execution.request.job, execution.ordered.timestamp_us
         assert job is not None
         name, ledger = job.worker.removeprefix(m.DAEMON), self._keeper.ledger
-        if name not in self._known:
+        if name not in self._of_gateway:
             unknown = http.error_reply(404, "unknown-worker", "There is no such daemon.")
             return Step.NOTHING, ledger.fail(execution, unknown)
-        life = self._life(name)
-        step = rules.choose_step(life, job.token, job.failure, now_us, self._own_history(name))
+        life = self.life(name)
+        step = rules.choose_step(life, job.token, job.failure, now_us, self.own_history(name))
         if step not in (Step.NOTHING, Step.FAIL):
             return step, None
         writes = {}
         if step is Step.FAIL:
-            self._kill(name)
-            life = self._ended(name, life, now_us, job.failure)
+            self.kill(name)
+            life = self.ended(name, life, now_us, job.failure)
             writes[rules.key_of(name)] = m.pack(life)
         verdict = ledger.end_run(execution, _reply(life.token if rules.is_due(life, now_us) else "", 0), None, "")
         return step, verdict._replace(writes={**verdict.writes, **writes})
 
-    def _ended(self, name: str, life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
+    def ended(self, name: str, life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
+        """Return the record after the end of a life, and report its `failure`."""
         failure = {_VOID_TEXT: "the replicas differ, or one has not kept it"}.get(failure, failure)
         if failure:
             text = f"daemon {name} is restarted as after a crash, so a job in hand may be lost: {failure}"
+            if name == SERVER:
+                text = f"the server is restarted as after a crash, so what it had only in memory is lost: {failure}"
             text += f" (life {life.number // 2 + 1})"
             _logger.warning("%s", text)
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
@@ -179,13 +202,13 @@ class Daemons:
         job, context = execution.request.job, execution.ordered
         assert job is not None
         name, now_us = job.worker.removeprefix(m.DAEMON), context.timestamp_us
-        before = life = self._life(name)
+        before = life = self.life(name)
         if step is Step.START:
             life = rules.begun(life, now_us)
         life = rules.recovered(life, now_us)._replace(is_stopping=life.is_stopping or job.token.startswith(m.STOP))
         try:
-            daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
-            has_changed = step is Step.START or (bool(self._changes) and self._changes[-1] > daemon.sequence)
+            daemon = self.start(name, life, context) if step is Step.START else self._kept[name]
+            has_changed = step is Step.START or self.has_missed_change(name)
             self._pass_signals(name)
             daemon.follow_clock(now_us)
             if life.is_stopping:  # A script may have started cron after a wait.
@@ -199,7 +222,7 @@ class Daemons:
             changes = self._upkeep.state.read_early()
             has_written = bool(changes or execution.deferred or daemon.calls or execution.resume)
         except BaseException:
-            self._kill(name)
+            self.kill(name)
             raise
         if has_written or life != before or ending.has_exited:
             life = life._replace(history=new_id(context, 0), reached_us=daemon.signal_us or daemon.time_us)
@@ -208,8 +231,8 @@ class Daemons:
         daemon.cut_us = now_us if ending.is_cut else None
         call = next(((opened.call, opened.rule) for opened in daemon.calls), None)
         if ending.has_exited:
-            self._kill(name)
-            life, call = self._ended(name, life, now_us, ending.failure, daemon.time_us), None
+            self.kill(name)
+            life, call = self.ended(name, life, now_us, ending.failure, daemon.time_us), None
         pause_ms = 0 if ending.is_cut else rules.wait_ms(ending.due_us, has_changed or has_written)
         reply = _reply(life.token if life.history else "", pause_ms)
         verdict = self._keeper.ledger.end_run(execution, reply, call, life.token)
@@ -251,7 +274,7 @@ class Daemons:
         page = self._service.shim.request(daemon.time_us, context.seed)
         with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request(), page:
             if daemon.calls:
-                exits.answer(daemon.calls.pop(0), answer)
+                daemon.answer_first_call(answer)
             while True:
                 ending = daemon.run(leap_us, last_us, life.is_stopping, check, lambda: await_server(check))
                 if ending.has_exited or not daemon.calls or self._keeper.fits_call(daemon.calls[0].call):
@@ -262,8 +285,9 @@ class Daemons:
             raise RequestFailed("a database has exited")
         return ending
 
-    def _start(self, name: str, life: Life, context: RequestContext) -> KeptDaemon:
-        self._kill(name)
+    def start(self, name: str, life: Life, context: RequestContext) -> KeptDaemon:
+        """Start the first process of a daemon. It is held until its first run."""
+        self.kill(name)
         (number, spec, index), launcher = self._known[name], self._service.launcher
         launch = None if index is None else self._await_launch(index)
         container = self._service.container
@@ -271,10 +295,14 @@ class Daemons:
             absent = [inner for inner in container.spec.leftovers if not os.path.lexists(container.tree.resolve(inner))]
             self._own_leftovers[name] = absent
 
-        def spawn(tag: int, supervisor: Supervisor) -> "subprocess.Popen[bytes]":
+        def spawn(tag: int, supervisor: Supervisor) -> "Iterator[subprocess.Popen[bytes]]":
             if launch is not None:
-                return launcher.repeat(spec, launch, tag, supervisor)
-            return launcher.spawn(spec, spec.command, True, tag, supervisor=supervisor)
+                yield launcher.repeat(spec, launch, tag, supervisor)
+                return
+            for one in self._application if name == SERVER else [spec]:
+                if name == SERVER:
+                    ServiceProcess(one, launcher).prepare()
+                yield launcher.spawn(one, one.command, True, tag, supervisor=supervisor)
 
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         detaches = bool(container and index is not None and container.spec.lasting[index].detaches)

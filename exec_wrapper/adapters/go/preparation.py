@@ -71,12 +71,13 @@ def prepare_programs(
     commands = [*description.commands, *(worker.command for worker in description.workers)]
     wanted = {*servers, *(os.path.realpath(program_of(command)) for command in commands)}
     container = description.container
+    has_virtual_clock = description.settle_ms is not None or description.keeps_server
     for name in [command.name for command in commands if is_go(program_of(command))]:
-        if not servers and description.settle_ms is None:
+        if not servers and not has_virtual_clock:
             _notes.warning("warning: %s is a Go program, whose results differ between replicas; set settle_s", name)
     wanted.update(os.path.realpath(program_of(daemon)) for daemon in description.daemons)
     has_daemons = bool(description.daemons or (container and container.runs_daemons and container.lasting))
-    if not (servers or has_daemons or description.settle_ms is not None):
+    if not (servers or has_daemons or has_virtual_clock):
         return description
     tree = Tree(container.root if container else "")
     programs: list[GoProgram] = []
@@ -94,7 +95,7 @@ def prepare_programs(
     for program in programs:
         digests = (program.path, program.release, program.original_digest[:12], program.digest[:12])
         _notes.warning("note: changed the generator in the image's copy of %s (%s), from SHA-256 %s to %s", *digests)
-    if not servers:
+    if not servers or description.keeps_server:
         return replace(description, go_programs=programs)
     if description.settle_ms is None:
         _notes.warning("note: a Go server needs the virtual clock, so the image has settle_s = %d", SETTLE_S)

@@ -50,6 +50,7 @@ class GenericAdapter:
 
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
+        self._runner.close()
         self._upkeep.close()
 
     def sync(self) -> int:

@@ -4,7 +4,7 @@ import re
 import select
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 
 from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, RequestTimeout
@@ -47,7 +47,7 @@ def exchange(
         EndlessReply: `watch` has given up an event stream.
     """
     output: list[bytes | memoryview] = [request.head(), request.body]
-    with closing(_Connection(address, output, deadline_s, on_wait, alarms, watch)) as connection:
+    with closing(Connection(address, output, deadline_s, on_wait, alarms, watch)) as connection:
         try:
             return _read_reply(connection, request.method, body_bytes_max, watch)
         except EndlessReply as error:
@@ -55,13 +55,26 @@ def exchange(
             raise
 
 
-def _read_reply(connection: "_Connection", method: bytes, body_bytes_max: int, watch: StreamWatch | None) -> HttpReply:
-    status, reason, lines = _read_head(connection)
+def _read_reply(connection: "Connection", method: bytes, body_bytes_max: int, watch: StreamWatch | None) -> HttpReply:
+    status, reason, lines = read_head(connection)
     if watch is not None:
         watch.on_head(lines)
+    pieces = read_body(connection, lines) if has_body(status, method) else ()
+    return whole_reply(status, reason, lines, pieces, body_bytes_max, watch)
+
+
+def whole_reply(
+    status: int,
+    reason: bytes,
+    lines: list[bytes],
+    pieces: Iterable[bytes],
+    body_bytes_max: int,
+    watch: StreamWatch | None = None,
+) -> HttpReply:
+    """Read all pieces of a body. The reply has none if they exceed `body_bytes_max`."""
     body: list[bytes] | None = []
     size = 0
-    for piece in _read_body(connection, lines) if has_body(status, method) else ():
+    for piece in pieces:
         if watch is not None:
             watch.on_piece(piece)
         size += len(piece)
@@ -74,7 +87,7 @@ def _read_reply(connection: "_Connection", method: bytes, body_bytes_max: int, w
 
 def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None, alarms: Sequence[int] = ()) -> None:
     """Connect, send nothing, and return when the server has closed the connection. Raises as `exchange` does."""
-    with closing(_Connection(address, [], deadline_s, on_wait, alarms)) as connection:
+    with closing(Connection(address, [], deadline_s, on_wait, alarms)) as connection:
         connection.end_output()
         while connection.read(_READ_BYTES):
             pass
@@ -89,7 +102,7 @@ def accepts_connections(address: str) -> bool:
     return True
 
 
-class _Connection:
+class Connection:
     """A connection that sends and reads at once, because a server may reply without reading the whole request."""
 
     def __init__(
@@ -161,14 +174,7 @@ class _Connection:
     def _receive(self) -> bytes:
         while True:
             self._send()
-            self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
-            left_s = self._deadline_s - time.monotonic()
-            if left_s <= 0:
-                raise RequestTimeout("timed out waiting for a complete reply")
-            step_s = self._watch.sample() if self._watch is not None and self._watch.is_stream else WAIT_STEP_S
-            if self._socket.fileno() not in dict(self._poll.poll(min(left_s, step_s) * 1000)):
-                self._on_wait()
-                continue
+            self._await_socket()
             try:
                 return self._socket.recv(_READ_BYTES)
             except BlockingIOError:
@@ -177,6 +183,16 @@ class _Connection:
                 # A server that closes with unread input causes a reset. The reply's framing shows whether data is
                 # missing.
                 return b""
+
+    def _await_socket(self) -> None:
+        """Return when there is something to read, or room for more of the output."""
+        self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
+        while (left_s := self._deadline_s - time.monotonic()) > 0:
+            step_s = self._watch.sample() if self._watch is not None and self._watch.is_stream else WAIT_STEP_S
+            if self._socket.fileno() in dict(self._poll.poll(min(left_s, step_s) * 1000)):
+                return
+            self._on_wait()
+        raise RequestTimeout("timed out waiting for a complete reply")
 
     def _send(self) -> None:
         try:
@@ -218,7 +234,8 @@ def _connect_loopback(port: int, timeout_s: float, is_remote: bool) -> socket.so
     return connection
 
 
-def _read_head(connection: _Connection) -> tuple[int, bytes, list[bytes]]:
+def read_head(connection: Connection) -> tuple[int, bytes, list[bytes]]:
+    """Return the status, the reason and the header lines of the final reply."""
     while True:
         first, *lines = connection.read_until(b"\r\n\r\n").split(b"\r\n")
         match = _STATUS_LINE.fullmatch(first)
@@ -228,7 +245,8 @@ def _read_head(connection: _Connection) -> tuple[int, bytes, list[bytes]]:
             return int(match[1]), match[2], lines
 
 
-def _read_body(connection: _Connection, lines: list[bytes]) -> Iterator[bytes]:
+def read_body(connection: Connection, lines: list[bytes]) -> Iterator[bytes]:
+    """Yield the pieces of the body that follows these header lines."""
     if b"chunked" in (header_value(lines, b"transfer-encoding") or b"").lower():
         return _read_chunks(connection)
     length = header_value(lines, b"content-length")
@@ -239,7 +257,7 @@ def _read_body(connection: _Connection, lines: list[bytes]) -> Iterator[bytes]:
     return connection.read_exactly(int(length))
 
 
-def _read_chunks(connection: _Connection) -> Iterator[bytes]:
+def _read_chunks(connection: Connection) -> Iterator[bytes]:
     while True:
         size = chunk_size(connection.read_until(b"\r\n"))
         if size is None:

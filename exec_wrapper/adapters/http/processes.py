@@ -49,14 +49,9 @@ class ServiceProcess:
         """Return whether the process has been started and has not exited."""
         return self._child is not None and self._child.poll() is None
 
-    def start(self, keeps_data: bool = False) -> None:
-        """Start the process and wait until it is ready. For `keeps_data`, see `KEEPS_DATA_VARIABLE`.
-
-        Raises:
-            StartFailed: it exited, or was not ready in time.
-        """
-        spec, self.is_stale = self.spec, False
-        launcher = self._launcher
+    def prepare(self, keeps_data: bool = False) -> None:
+        """Create its directories, and remove what an earlier process has left. Raises `StartFailed`."""
+        spec, launcher = self.spec, self._launcher
         for directory in spec.directories:
             launcher.make_directory(spec, directory)
         variables = {KEEPS_DATA_VARIABLE: "1" if keeps_data else ""}
@@ -69,6 +64,15 @@ class ServiceProcess:
             container.tree.remove(container.tree.inner(spec.ready_address.removeprefix("unix:")))
         else:
             _remove_stale_socket(spec.ready_address)
+
+    def start(self, keeps_data: bool = False) -> None:
+        """Start the process and wait until it is ready. For `keeps_data`, see `KEEPS_DATA_VARIABLE`.
+
+        Raises:
+            StartFailed: it exited, or was not ready in time.
+        """
+        spec, launcher, self.is_stale = self.spec, self._launcher, False
+        self.prepare(keeps_data)
         supervisor = self._settling.supervisor if self._settling else None
         if self.launch is None:
             self._child = launcher.spawn(spec, spec.command, spec.preload, self._tag, self._stop_signal, supervisor)

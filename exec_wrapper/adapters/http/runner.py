@@ -23,6 +23,7 @@ from typing import cast
 
 from exec_wrapper.adapters.daemons.rules import Step
 from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
+from exec_wrapper.adapters.daemons.server import ANSWER, KeptServer, Wish
 from exec_wrapper.adapters.errors import Parked, RequestFailed, RequestTimeout, WorkerCrashed
 from exec_wrapper.adapters.http.outage import Outage
 from exec_wrapper.adapters.http.service import own_request
@@ -42,6 +43,7 @@ from exec_wrapper.protocol.operator_requests import (
     PREFIX,
     RESTART_JOB,
     SCHEDULE,
+    SERVER,
     OperatorRequest,
     decode_operator_request,
 )
@@ -82,6 +84,10 @@ FAILURES_MIN = 5
 _FAILURES = (http.CRASHED, http.TIMED_OUT, http.WORK_NOT_FINISHED, http.DISK_FULL, http.UNSUPPORTED, http.ENDLESS_REPLY)
 
 
+def _cause_of(failure: http.HttpReply) -> str:
+    return (http.header_value(failure.header_lines, http.ERROR_HEADER.lower()) or b"").decode()
+
+
 class RecentFailures:
     """Notices when the service fails on a high share of its requests. Lanes may count at the same time."""
 
@@ -100,7 +106,7 @@ class RecentFailures:
             is_error = self._outage.count(request, reply.status)
             was_high, self._is_high = self._is_high, sum(self._has_failed) >= FAILURES_MIN or self._outage.is_open
             if self._is_high and has_failed:
-                self._report((http.header_value(reply.header_lines, http.ERROR_HEADER.lower()) or b"").decode())
+                self._report(_cause_of(reply))
             elif self._outage.is_open and is_error:
                 self._report(SERVER_ERROR + str(reply.status))
             elif was_high and not self._is_high:
@@ -121,14 +127,20 @@ class Runner:
         self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, notify)
         self._ledger = self._keeper.ledger
         self._daemons = upkeep.memory = Daemons(upkeep, self._keeper)
+        self._server = KeptServer(upkeep, self._keeper, self._daemons) if description.keeps_server else None
         self._repeats_notices = True
+
+    def close(self) -> None:
+        """Release what the `Upkeep` does not own."""
+        if self._server:
+            self._server.close_client()
 
     def take_notices(self) -> list[Notice]:
         """Return what the operator should learn about the service, once."""
         own = [self._upkeep.notices.popleft() for _ in range(len(self._upkeep.notices))]
         repeats, self._repeats_notices = self._repeats_notices, False
         if repeats and (self._daemons or self._service.settling):
-            own.append(Notice(PLANS_RESTARTS, DAEMONS if self._daemons else "timers"))
+            own.append(Notice(PLANS_RESTARTS, DAEMONS if self._daemons and not self._server else "timers"))
         if self._daemons:
             own += self._daemons.take_notices(repeats)
         return own + self._upkeep.exits.take_notices() + self._keeper.take_report()
@@ -167,7 +179,10 @@ class Runner:
                 reply, update = self._carry_out(step, context)
         else:
             is_run = is_for_daemon(step.request.job)
-            result = self._perform_run(step) if is_run else self._perform(step, request)
+            if self._server and (wish := self._wish(step)):
+                result = self._perform_wish(self._server, wish, step)
+            else:
+                result = self._perform_run(step) if is_run else self._perform(step, request)
             if result is None:
                 self._state.skip(context.sequence)
                 return Outcome(DAEMON_LOST, b"")
@@ -289,14 +304,59 @@ class Runner:
                 return None
             return self._attempt(execution, lambda: self._daemons.run(execution, step), [OUTSIDE_STORE])
 
+    def _wish(self, execution: Execution) -> Wish | None:
+        """Return what a request asks of the kept server, if anything."""
+        wanted = execution.request
+        if wanted.job is not None:
+            return None
+        if execution.resume and self._ledger.is_parked(execution.resume.id):
+            return ANSWER
+        if not wanted.payload.startswith(PREFIX):
+            request = http.parse_request(wanted.payload)
+            return None if request is None or http.find_refusal(self._description.refusals, request) else request
+        operator = decode_operator_request(wanted.payload)
+        if operator is None or operator.kind != JOB:
+            return None
+        if operator.name in (SERVER, RESTART_JOB):
+            return next(iter(operator.arguments), operator.name)
+        page = next((job.request for job in self._description.periodic if job.name == operator.name), None)
+        return own_request(page, self._description) if page else None
+
+    def _perform_wish(
+        self, server: KeptServer, wish: Wish, execution: Execution
+    ) -> tuple[http.HttpReply, bytes] | None:
+        """Run the kept server. Return None if this replica has lost it."""
+        context = execution.ordered
+        self._upkeep.prepare_service()
+        if server.is_lost(wish):
+            return None
+
+        def fail(error: http.HttpReply) -> Verdict:
+            verdict = self._ledger.fail(execution, error)
+            ended = server.end(error, context.timestamp_us, _cause_of(error))
+            return verdict._replace(writes={**verdict.writes, **ended.writes})
+
+        if (decided := server.decide(wish, execution)) is not None:
+            reply, update = self._carry_out(decided, context)
+        else:
+            run = partial(server.run, wish, execution, self.result_bytes_max)
+            reply, update = self._attempt(execution, run, fail=fail)
+        if isinstance(wish, http.HttpRequest) and not self._ledger.is_held:
+            self.failures.count(execution.request.payload, reply)
+        return reply, update
+
     def _places(self, update: bytes) -> list[str]:
         return [label for label, _ in self._state.describe_update(update)] if update else []
 
     def _attempt(
-        self, execution: Execution, run: Callable[[], Verdict], unread: list[str] | None = None
+        self,
+        execution: Execution,
+        run: Callable[[], Verdict],
+        unread: list[str] | None = None,
+        fail: Callable[[http.HttpReply], Verdict] | None = None,
     ) -> tuple[http.HttpReply, bytes]:
         """Call `run` and capture the update, or undo a failure. If given, only the `unread` stores are examined."""
-        context = execution.ordered
+        context, fail = execution.ordered, fail or partial(self._ledger.fail, execution)
         self._upkeep.begin_request(execution.request.context)
         try:
             messages = self._service.shim.database_messages
@@ -310,12 +370,12 @@ class Runner:
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
             self._daemons.forget_from(context.sequence)
-            return self._carry_out(self._ledger.fail(execution, self._upkeep.undo(error)), context)
+            return self._carry_out(fail(self._upkeep.undo(error)), context)
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self.result_bytes_max:
             message = "undoing request %d: its update of %d bytes exceeds [limits] frame_bytes_max"
             _logger.warning(message, context.sequence, len(update))
             self._upkeep.rewind(context.sequence)
-            return self._carry_out(self._ledger.fail(execution, http.UPDATE_TOO_LARGE), context)
+            return self._carry_out(fail(http.UPDATE_TOO_LARGE), context)
         return verdict.reply, update
 
     def _run(self, work: Work, execution: Execution) -> Verdict:
@@ -403,7 +463,7 @@ class Runner:
     def _execute_group(self, members: list[bytes], context: RequestContext) -> Outcome:
         """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
         outcome = None
-        if self._description.http_address and self._ledger.allows_groups:
+        if self._description.http_address and self._ledger.allows_groups and not self._server:
             deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
             with self._upkeep.strays.held():
                 for attempts_left in reversed(range(_ATTEMPTS_MAX)):

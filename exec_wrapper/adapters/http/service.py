@@ -124,11 +124,12 @@ class Service:
         if description.container:
             self.container = first.container if first else RunningContainer(description)
         self.launcher = Launcher(description, self.shim, self.container)
-        is_settled = description.settle_ms is not None and (serves or first is not None)
+        is_kept = serves and description.keeps_server  # The application then runs like a daemon, and not here.
+        is_settled = description.settle_ms is not None and (serves or first is not None) and not is_kept
         self.settling = Settling(description, self.shim, self.awaited_processes) if is_settled else None
         databases = [ServiceProcess(spec, self.launcher) for spec in description.processes if spec.is_database]
         self._databases: list[ServiceProcess] = databases if first is None else first._databases
-        application = [spec for spec in description.processes if not spec.is_database]
+        application = [spec for spec in description.processes if not (spec.is_database or is_kept)]
         self._application = [ServiceProcess(spec, self.launcher, self.tag, self.settling) for spec in application]
         barrier = description.barrier
         self._probe = own_request(Request(barrier.path), description) if barrier and barrier.path else None
@@ -568,7 +569,7 @@ class Service:
         barrier = self._description.barrier
         # The barrier's page would run beside the request's tasks, and could draw their random numbers.
         daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.had_loop_work else []
-        if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
+        if self._application and not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
             self._await_barrier(deadline_s, on_wait)
         return daemons + late_work.await_end(deadline_s, on_wait)
 

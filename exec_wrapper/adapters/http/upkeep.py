@@ -467,7 +467,7 @@ class Upkeep:
     def _request_warm_up(self) -> str:
         """Execute the warm-up requests and undo them. Return the last failure, if there is one."""
         failure, has_written = "", False
-        for request in self.description.warm_up:
+        for request in () if self.description.keeps_server else self.description.warm_up:
             context = RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32))
             self._start_application()
             self.begin_request(context)

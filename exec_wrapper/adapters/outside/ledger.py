@@ -23,7 +23,15 @@ from exec_wrapper.adapters.outside.records import Records, Writes, new_id
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OutsideRule
-from exec_wrapper.protocol.operator_requests import JOB, LOSSES, OUTBOX, PREFIX, SCHEDULE, decode_operator_request
+from exec_wrapper.protocol.operator_requests import (
+    JOB,
+    LOSSES,
+    OUTBOX,
+    PREFIX,
+    SCHEDULE,
+    SERVER,
+    decode_operator_request,
+)
 from exec_wrapper.protocol.wire import OutboxReport
 from exec_wrapper.service_adapter import RequestContext
 
@@ -234,6 +242,42 @@ class Ledger:
             reply = m.Status(m.PARKED, identity).reply()
         return turn.verdict(reply)._replace(keeps_changes=True)
 
+    def is_parked(self, identity: str) -> bool:
+        """Return whether this is the id of a kept server's open call."""
+        parked = self._turn(RequestContext(0, 0, b"")).parked(identity)
+        return parked is not None and parked.worker == SERVER
+
+    def end_server_run(
+        self,
+        execution: Execution,
+        reply: http.HttpReply | None,
+        open_call: tuple[m.Call, OutsideRule] | None,
+        identity: str,
+    ) -> tuple[Verdict, str]:
+        """A kept server's run has ended, and keeps its changes. Without a `reply`, its client has the hold (J7).
+
+        `identity` is that of the server's parked call before the run, if any. Returns the one after the run too.
+        """
+        turn, payload = self._turn(execution.ordered), execution.request.payload
+        turn.queue(execution.deferred)
+        earlier = turn.parked(identity)
+        is_answered = execution.resume is not None
+        if reply is not None:
+            reply = turn.end(execution, reply)
+            earlier, identity = (None, "") if is_answered else (earlier, identity)
+        if open_call is not None and (earlier is None or is_answered):
+            rule, identity = open_call[1], identity or new_id(execution.ordered, 0)
+            step, effect = (earlier.step + 1, earlier.claimed_effect) if earlier else (0, "")
+            deadline_us = turn.now_us + rule.timeout_ms * 1000 + self._grace_us
+            turn.save(_Parked(identity, step, rule.kind, rule.timeout_ms, SERVER, turn.now_us, deadline_us, effect))
+        if open_call is not None and (reply is None or earlier is None):
+            request = payload[: len(b"HEAD ")], None, execution.ordered[:3], ()
+            turn.records["history." + identity] = m.pack(_History(request, m.pack(open_call[0]), b"", []))
+        if reply is None:
+            turn.records[_HOLD] = identity.encode()
+            reply = turn.status(identity).reply(None if is_answered else _waiting_reply(payload))
+        return turn.verdict(reply)._replace(keeps_changes=True), identity if open_call else ""
+
     @staticmethod
     def needs_prefix(execution: Execution) -> bool:
         """Return whether a stopped execution has reached an effect, so that `park` saves its changes (G2)."""
@@ -429,8 +473,10 @@ class _Turn:
     def abandon(self, parked: _Parked, error: http.HttpReply) -> m.Status:
         """End a parked request, and apply its prefix if an effect was claimed (G8). If none was, reply with `error`."""
         history = self._history(parked)
+        error = INTERRUPTED if parked.worker == SERVER else error  # Nothing of a kept server's run is undone.
         if parked.claimed_effect:
-            assert self.holder == parked.id or parked.is_daemon, "G3: a request keeps the hold from its first effect on"
+            is_kept = parked.is_daemon or parked.worker == SERVER
+            assert self.holder == parked.id or is_kept, "G3: a request keeps the hold from its first effect on"
             self._prefix, error = history.prefix or self._prefix, INTERRUPTED  # A daemon's call has no prefix.
             self._abandoned = "; ".join(filter(None, (self._abandoned, parked.claimed_effect)))
             self.queue(history.deferred)

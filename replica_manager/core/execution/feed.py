@@ -224,6 +224,8 @@ class Feed:
         """Whether the domain has a state, so that it can receive requests and updates."""
         self.is_state_durable = self.is_filled
         """Whether that state is on its disk. Until then, the domain would not survive a power failure."""
+        self.remembers_from = 0
+        """If its service keeps a server, the first position that it executes even if that is decided (J1); else 0."""
         self.replay_through = 0
         """After a cell restart: the last sequence number that the domain executes itself, although it counts as
         stable.
@@ -281,6 +283,7 @@ class Feed:
         """Record that the domain has a new role from `position` on."""
         if role is Role.ACTIVE and self.role is not Role.ACTIVE:
             self.active_since = position
+            self.remembers_from = self.remembers_from and position
         self.role = role
 
     def await_state(self, point: int) -> None:
@@ -562,7 +565,7 @@ class Feed:
         if self.applying_up_to:
             return False
         # A command needs no frame. Even an empty batch of updates would wait for all lanes, and end the run of reads.
-        is_behind = self.cursor <= buffer.prefix and not self.is_replaying
+        is_behind = self.cursor <= buffer.prefix and not self.is_replaying and not self._must_execute(requests)
         if is_behind and (not requests.is_command(self.cursor) or self.cursor == self._flush_at):
             return self._apply(buffer, out)
         if self.cursor > requests.last or len(self.executing) >= EXECUTES_IN_FLIGHT_MAX:
@@ -575,6 +578,10 @@ class Feed:
         if record.is_held or record.is_frozen or (record.deadly_at and self._waits_for_survivor(record)):
             return False
         return self._execute(record, out)
+
+    def _must_execute(self, requests: RequestLog) -> bool:
+        """Whether the domain executes the request at its cursor although it is decided. See `TentativeFeed`."""
+        return False
 
     def _send_reads(self, out: list[ToWrapper]) -> bool:
         if self.executing or self.applying_up_to or self.is_held_up or len(self.reading) >= EXECUTES_IN_FLIGHT_MAX:
@@ -678,6 +685,8 @@ class Feed:
 
     def _apply(self, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
         limit = min(buffer.prefix, self.points[0] - 1) if self.points else buffer.prefix
+        if self.remembers_from and self.role is Role.ACTIVE:
+            limit = min(limit, max(self.cursor, self.remembers_from - 1))
         if self.reads:
             limit = min(limit, self.reads[0].position)
         if limit < self.cursor:

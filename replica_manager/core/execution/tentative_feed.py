@@ -20,6 +20,7 @@ from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import WRONG_REWIND, WRONG_SYNC
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 
 TENTATIVE_MAX = 4
@@ -45,6 +46,8 @@ class TentativeFeed(Feed):
         self.tentative: deque[Tentative] = deque()
         self._is_rewind_sent = False
         self._syncing_before = 0
+        self._rejected = 0
+        """The last request whose update the domain has to apply, because its own was different."""
 
     # -- reports from the domain -------------------------------------------------------------------------------
 
@@ -93,7 +96,7 @@ class TentativeFeed(Feed):
 
     def reject(self) -> None:
         """Rewind to the oldest tentative answer, whose update differs from the settled one."""
-        self.rewinding_to = self.cursor = self.tentative[0].answer.sequence
+        self._rejected = self.rewinding_to = self.cursor = self.tentative[0].answer.sequence
         self.tentative.clear()
         self._note_confirmed()
 
@@ -118,8 +121,9 @@ class TentativeFeed(Feed):
 
     @property
     def executes_from(self) -> int | None:
-        """See `is_replaying`."""
-        return None
+        """See `is_replaying` and `_must_execute`."""
+        remembers = self.remembers_from and self.role is Role.ACTIVE
+        return max(self.remembers_from, self.confirmed + 1) if remembers else None
 
     @property
     def _is_fed_updates_alone(self) -> bool:
@@ -137,14 +141,26 @@ class TentativeFeed(Feed):
                 self.previous = self.rewinding_to - 1
                 out.append(Rewind(self.rewinding_to))
             return False
-        needs_settled_state = self.cursor <= buffer.prefix or (bool(self.points) and self.points[0] <= self.cursor)
+        is_behind = self.cursor <= buffer.prefix and not self._must_execute(requests)
+        needs_settled_state = is_behind or (bool(self.points) and self.points[0] <= self.cursor)
         if self._is_unconfirmed and (needs_settled_state or self.role is not Role.ACTIVE):
             return False
         return super()._step(requests, buffer, out)
 
+    def _must_execute(self, requests: RequestLog) -> bool:
+        record = requests.get(self.cursor) if self.remembers_from else None
+        return record is not None and self._remembers(record)
+
+    def _remembers(self, record: RequestRecord) -> bool:
+        """Whether a kept server must see a request that the other domains have decided, or it would be lost (J1)."""
+        is_new = 0 < self.remembers_from <= record.sequence and record.sequence > self._rejected
+        return is_new and record.failure is not Outcome.VOID
+
     def _execute(self, record: RequestRecord, out: list[ToWrapper]) -> bool:
         # A result above the stable prefix came from the log; its update follows when the prefix reaches it.
-        if record.is_complete or len(self.executing) + len(self.tentative) >= TENTATIVE_MAX + self.lanes - 1:
+        if record.is_complete and not self._remembers(record):
+            return False
+        if len(self.executing) + len(self.tentative) >= TENTATIVE_MAX + self.lanes - 1:
             return False
         return super()._execute(record, out)
 

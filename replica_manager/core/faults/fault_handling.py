@@ -8,7 +8,7 @@ Source: SPARE §4.4.2, §4.4.3.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from replica_manager.core.cell.effects import RoundOpened
@@ -30,7 +30,7 @@ from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable
 from replica_manager.core.voting.voter import Contradiction, Voter
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import StableNotice, Votes
-from replica_manager.protocol.roles import Role
+from replica_manager.protocol.roles import DomainRecord, Role
 
 SCOUT_WAITS_MAX = 10
 """Timeouts without a vote from any scout, after which a server that lost a domain to the request tries again."""
@@ -83,6 +83,8 @@ class FaultHandling:
         self._rest = rest
         self.clock = StallClock(settings.stall_start_ms, settings.stall_max_ms)
         self.overload = Overload(server)
+        self.keeps_server = False
+        """Whether the service has a kept server, for which two domains of each server are active (J1)."""
         self._quarantined = 0
         """The request that this server has quarantined because no further domain can be risked on it; 0: none."""
         self._looked_ms = 0
@@ -403,6 +405,8 @@ class FaultHandling:
             return
         active, passive = self._cell.lasting, self._cell.domains_in(Role.PASSIVE)
         rolling, threshold, extra = self._cell.roll_outs.current, self._cell.threshold, self._settings.extra_active
+        if self.keeps_server:
+            extra = max(extra, self._wanted_for_kept_server(active) - threshold)
         proving = "" if rolling is None else rolling.proving
         voters, dissenters = self._newest_voters(), self._newest_dissenters()
         is_mixed = self._cell.table.records.is_mixed and has_image_rule(self._cell)
@@ -415,6 +419,15 @@ class FaultHandling:
         output.proposals.append(encode_entry(kind(step.domain, self._cell.sequence)))
         data = {"domain": step.domain, "to": "active" if step.is_promotion else "passive", "reason": step.reason}
         output.events.append(NamedEvent("role_planned", data))
+
+    def _wanted_for_kept_server(self, active: Sequence[DomainRecord]) -> int:
+        """All domains should be active (J1). A suspected one is demoted first, or its successor would not retire it."""
+        healthy, each = [record.server for record in active if not record.suspicion], len(self._cell.mode.first_roles)
+        if len(healthy) < len(active):
+            return len(healthy)
+        spare = (record.server for record in self._cell.domains_in(Role.PASSIVE) if record.is_clean_passive)
+        is_uneven = any(healthy.count(server) < each for server in spare)
+        return len(active) + 1 if is_uneven else each * len(self._cell.live_servers)
 
     def _is_stalled(self) -> bool:
         """Whether a request is stalled. A domain that was activated for it must not be demoted before it can vote.

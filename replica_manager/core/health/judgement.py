@@ -41,6 +41,8 @@ class Facts:
     """Number of unsuspected active and passive domains on each server."""
     lacking: tuple[int, ...] = ()
     """Servers without a clean passive domain; in a baseline mode, without a clean active one."""
+    without_server: tuple[str, ...] = ()
+    """The domains that are not known to have the service's kept server."""
     is_reboot_pending: bool = False
     has_unapplied_update: bool = False
 
@@ -183,6 +185,8 @@ def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
             yield Kind.REPLICA_MISSING, f"server {server} has no clean {role} replica"
         elif facts.clean_domains.get(server, 0) < len(facts.mode.first_roles):
             yield Kind.REPLICA_MISSING, f"server {server} has no clean active replica"
+    for domain in facts.without_server:
+        yield Kind.REPLICA_MISSING, f"{domain} does not run the kept server yet"
     if (slow := facts.slow_request) is not None and slow.effect is Effect.DEGRADED:
         yield slow.kind, slow.text
     if facts.undecided_request:

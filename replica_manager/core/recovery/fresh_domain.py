@@ -72,6 +72,8 @@ class FreshNeed:
         self._cell = cell
         self._feeds = feeds
         self._buffer = buffer
+        self.keeps_server = False
+        """Whether the service has a kept server, so that no active domain becomes passive again (J1)."""
         self.is_joining = False
         """Whether this server is a learner, which needs fresh domains (normally two) before it can join."""
         self.earlier_runs_through: int | None = None
@@ -105,6 +107,8 @@ class FreshNeed:
             return bool(self._cell.roll_outs.settled) and lacks_image(self._cell, self._server)
         lasting = self._cell.lasting
         healthy = [record for record in lasting if record.server == self._server and not record.suspicion]
+        if self.keeps_server and any(record.suspicion and record.role is Role.PASSIVE for record in own):
+            return True  # Only a fresh one retires it.
         if len(healthy) > 1 and len(lasting) > self._cell.threshold + self._settings.extra_active:
             return False  # one of its active domains is about to become passive
         # A server without any domain normally leaves the cell instead, and rejoins with two fresh domains.

@@ -11,6 +11,7 @@ See docs/serve/environment.md#when-replicas-differ.
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,7 +20,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.named_events import NamedEvent
 from replica_manager.core.output import CoreOutput
-from replica_manager.core.voting.split_votes import LOST, VOID, is_disputed, update_of
+from replica_manager.core.voting.split_votes import ABSTAINED, LOST, VOID, is_disputed, update_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult
 from replica_manager.protocol.reasons import DISSENT
@@ -86,13 +87,13 @@ class Disputes:
         dissenters = self._dissenters(record)
         for domain in dissenters:
             self.dissents[domain] += 1
-        is_lost = record.is_continuation and LOST in record.votes.values()
+        is_lost = (LOST if record.is_continuation else ABSTAINED) in record.votes.values()
         if record.is_continuation and record.stable_digest == VOID:
-            self._note_restart(record, now_ms)
+            self._note_restart([one for one, vote in record.votes.items() if vote == LOST] or record.votes, now_ms)
         if dissenters or (record.failure is not None and not is_lost):
             self._report(record, cause, now_ms)
 
-    def _note_restart(self, record: RequestRecord, now_ms: int) -> None:
+    def _note_restart(self, domains: Iterable[DomainId], now_ms: int) -> None:
         """Count a restart of a daemon against the domains that may have forced it. Frequent ones count as dissent (Z8).
 
         These are the domains that voted `LOST`, or all voters if none did. A single loss proves nothing: a correct
@@ -100,12 +101,19 @@ class Disputes:
         """
         since_ms = now_ms - RESTARTS_WINDOW_MS
         self._restarts = {domain: times for domain, times in self._restarts.items() if times[-1] > since_ms}
-        for domain in [domain for domain, vote in record.votes.items() if vote == LOST] or record.votes:
+        for domain in domains:
             earlier = [one for one in self._restarts.get(domain, ()) if one > since_ms]
             if not earlier or now_ms - earlier[-1] >= SAME_RESTART_MS:
                 self._restarts[domain] = [*earlier, now_ms]
                 if len(earlier) + 1 >= RESTARTS_SUSPICIOUS and self._cell.is_counted(domain):
                     self.dissents[domain] += 1
+
+    def grant_restart(self, absent: Iterable[DomainId], now_ms: int) -> list[DomainId]:
+        """Return the `absent` domains for which a kept server is restarted now, and count that against them (J3)."""
+        recent = {domain for domain, times in self._restarts.items() if now_ms - times[-1] < SAME_RESTART_MS}
+        granted = [domain for domain in absent if domain not in recent]
+        self._note_restart(granted, now_ms)
+        return granted
 
     def on_late_vote(self, record: RequestRecord, domain: DomainId, now_ms: int) -> None:
         """Check a vote that arrives after the request was decided."""
@@ -118,7 +126,7 @@ class Disputes:
         result = record.stable_digest
         if result is None or result == VOID:
             return []
-        votes = record.votes
+        votes = {domain: vote for domain, vote in record.votes.items() if vote != ABSTAINED}
         if record.is_continuation and (result == LOST or LOST in votes.values()):
             if result == LOST or is_disputed(result):  # It may rest on domains that have not run the daemon.
                 return []
@@ -217,7 +225,7 @@ def _case_of(record: RequestRecord, dissenters: list[DomainId]) -> str:
 
 def _compared_votes(record: RequestRecord) -> list[tuple[DomainId, bytes]]:
     """Return two votes that differ, preferably in their updates; an empty list if all votes are equal."""
-    votes = sorted(record.votes.items())
+    votes = sorted(vote for vote in record.votes.items() if vote[1] != ABSTAINED)
     others = [other for other in votes if other[1] != votes[0][1]]
     others.sort(key=lambda other: update_of(other[1]) == update_of(votes[0][1]))
     return [votes[0], others[0]] if others else []

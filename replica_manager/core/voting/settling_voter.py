@@ -28,12 +28,16 @@ from replica_manager.core.fragmentation import propose
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.disputes import Disputes, DisputeSettings
 from replica_manager.core.voting.image_rule import ImageVote
+from replica_manager.core.voting.presence import Presence
 from replica_manager.core.voting.split_votes import (
+    ABSTAINED,
     DISPUTED_REPLY,
+    LOST,
     VOID,
     is_disputed,
     is_write,
     judge_split_votes,
+    judge_without_abstainers,
     split_digest,
     update_of,
 )
@@ -94,6 +98,7 @@ class SettlingVoter(Voter):
         self._settings = settings
         self._open: dict[int, _Open] = {}
         self.disputes = Disputes(server, settings, cell)
+        self.presence = Presence(cell)
 
     # -- agreed entries ----------------------------------------------------------------------------------------
 
@@ -151,6 +156,8 @@ class SettlingVoter(Voter):
             else:
                 record.first_vote_ms = self.now_ms
             record.votes[domain] = digest
+            if self.presence.is_kept:
+                self.presence.on_vote(record, domain, digest, self.now_ms)
             if record.stable_digest is not None:
                 self.disputes.on_late_vote(record, domain, self.now_ms)
 
@@ -208,8 +215,9 @@ class SettlingVoter(Voter):
 
     def _vote(self, domain: DomainId, record: RequestRecord, tentative: Tentative, output: CoreOutput) -> None:
         _, reply, update = tentative.answer
-        tentative.digest = digest = split_digest(reply, update)
-        if domain in record.votes or (not update and self._may_have_proposed_update(record)):
+        digest = split_digest(reply, update)
+        tentative.digest = digest = ABSTAINED if digest == LOST and not record.is_continuation else digest
+        if domain in record.votes or (not is_write(digest) and self._may_have_proposed_update(record)):
             return
         self.record_value(record, digest, reply, update)
         self.record_vote(domain, record.sequence, digest)
@@ -266,9 +274,10 @@ class SettlingVoter(Voter):
     def _count_images(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
         """Accept a whole result, or else an update, only if it is not the word of one image against another (S11)."""
         counted = self.counted_votes(record)
-        usable = [domain for domain, vote in counted.items() if may_write or not is_write(vote)]
-        updates = {domain: DISPUTED_REPLY + update_of(vote) for domain, vote in record.votes.items()}
-        for votes in (record.votes, updates):
+        cast = {domain: vote for domain, vote in record.votes.items() if vote != ABSTAINED}
+        usable = [domain for domain, vote in counted.items() if domain in cast and (may_write or not is_write(vote))]
+        updates = {domain: DISPUTED_REPLY + update_of(vote) for domain, vote in cast.items()}
+        for votes in (cast, updates):
             images = ImageVote(self._cell, votes)
             waits: list[VoteOutcome] = []
             for digest in sorted({votes[domain] for domain in usable}):
@@ -286,9 +295,10 @@ class SettlingVoter(Voter):
     def _count_domains(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
         counted, cell = self.counted_votes(record), self._cell
         silent = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
-        outcome = judge_split_votes(
-            counted.values(), cell.threshold, cell.f_prime, *silent, may_write=may_write, is_late=self._is_late(record)
-        )
+        votes, limits, is_late = counted.values(), (cell.threshold, cell.f_prime), self._is_late(record)
+        if ABSTAINED in votes:
+            return judge_without_abstainers(votes, *limits, silent[0], may_write=may_write, is_late=is_late)
+        outcome = judge_split_votes(votes, *limits, *silent, may_write=may_write, is_late=is_late)
         is_hopeless = record.is_continuation and isinstance(outcome, Diverged) and len(set(counted.values())) > 1
         return Stable(VOID, ()) if is_hopeless else outcome  # Z8: a passive domain could not decide it.
 

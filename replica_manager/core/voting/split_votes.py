@@ -19,6 +19,8 @@ VOID = b"\xff" * DIGEST_BYTES + NO_UPDATE
 """The result of a void request, which has no effect and no reply."""
 LOST = sha256(DAEMON_LOST).digest() + NO_UPDATE
 """The vote of a domain that has not kept a daemon."""
+ABSTAINED = sha256(DAEMON_LOST).digest() + b"\xff" * DIGEST_BYTES
+"""Replaces `LOST` for a kept server (J2). It is no vote without an update, so its server may still propose one."""
 
 
 def split_digest(reply: bytes, update: bytes) -> bytes:
@@ -81,6 +83,17 @@ def judge_split_votes(
     if silent_passive:
         return Diverged(leading_votes)
     return Pending() if len(cast) + silent_active >= threshold else Exceeded(tuple(sorted(set(cast))))
+
+
+def judge_without_abstainers(
+    votes: Iterable[bytes], threshold: int, f_prime: int, silent_active: int, *, may_write: bool, is_late: bool
+) -> VoteOutcome:
+    """Count the votes on a request for a kept server that some domains lack. A passive one would lack it too (J2)."""
+    cast = [vote for vote in votes if vote != ABSTAINED]
+    outcome = judge_split_votes(cast, threshold, f_prime, silent_active, 0, may_write=may_write, is_late=is_late)
+    if isinstance(outcome, Stable):
+        return outcome
+    return Stable(VOID, ()) if is_late or len(cast) + silent_active < threshold else Pending()
 
 
 def _most_common(digests: Iterable[bytes]) -> tuple[bytes, int]:

@@ -245,6 +245,9 @@ CATALOG: Mapping[str, Mapping[str, Kind]] = {
         "unsaved_work": Kind(
             "a discarded process in {domain} still owed a write, so acknowledged writes may be lost: {reason}",
             "A process still owed a write when SPARE discarded it.", fields="domain reason", alarms=[Alarm("warning")]),
+        "server_restarting": Kind(
+            "the kept server is restarted gracefully, so that {domains} can run it too",
+            "A kept server is restarted for domains that lack it.", fields="domains"),
         "daemon_failing": Kind(
             "a background process in {domain} keeps failing or differing; the site serves on: {reason}",
             "A background process of the service keeps failing or differing.", fields="domain reason",

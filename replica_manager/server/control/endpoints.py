@@ -22,6 +22,7 @@ from replica_manager.server.control.event_stream import log_handlers
 from replica_manager.server.control.evidence import list_disputes, show_dispute
 from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
+from replica_manager.server.control.kept_server import KeptServerRuns
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import health_report, member_report, member_status
 from replica_manager.server.control.scrubs import Scrubs
@@ -95,6 +96,9 @@ async def open_endpoints(
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
     lifecycle.repeat(PERIODIC_TICK_S, service.report_losses)
     lifecycle.repeat(PERIODIC_TICK_S, service.prepare_switch)
+    kept = KeptServerRuns(config, server)
+    lifecycle.repeat(PERIODIC_TICK_S, kept.follow_images)
+    lifecycle.repeat(PERIODIC_TICK_S, kept.tick)
     control = start_management(
         config,
         MemberId.server(server_id),

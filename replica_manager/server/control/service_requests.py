@@ -35,15 +35,14 @@ from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_methods import Control, Handler
 from replica_manager.protocol.control_results import CommandResult, Document, NameFound, RestartOrdered, WritesAllowed
-from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.outbox_replies import no_outbox, outbox_result
 from replica_manager.protocol.quota_replies import quota_result
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.restart_job import RESTART_PAYLOAD, restart_status
+from replica_manager.server.control.one_request import OneRequest, open_client
 from replica_manager.server.replica import ReplicaServer
 
 PERIODIC_TICK_S = 0.5
-OPEN_TIMEOUT_S = 30.0
 JOB_TIMEOUT_S = 3600.0
 """Keeps a request that the cell never decides from blocking later jobs forever."""
 BUSY_PAUSE_S, BUSY_ATTEMPTS_MAX = 1.0, 90
@@ -175,7 +174,12 @@ class ServiceRequests:
     async def prepare_switch(self) -> None:
         """Have the service stop its daemons and report unsaved work, if a recovery waits for that (Z5)."""
         core, plans_restarts = self._server.core, self._server.service_watch.plans_restarts(self._server.active_domains)
-        if (fresh := core.unprepared_switch(plans_restarts=plans_restarts)) is not None:
+        if (fresh := core.unprepared_switch(plans_restarts=plans_restarts)) is None:
+            return
+        if core.keeps_server:
+            if not core.without_server():  # J3
+                core.on_switch_prepared(fresh)
+        else:
             with contextlib.suppress(RequestRefused, TimeoutError):  # The next call retries.
                 reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, RESTART_JOB)), JOB_TIMEOUT_S)
                 if reply.status != HTTPStatus.ACCEPTED:
@@ -247,10 +251,7 @@ def due_jobs(schedule: Mapping[str, int], last_s: int, now_s: int) -> list[str]:
 
 async def submit(port: IntakePort, request: OperatorRequest | bytes) -> tuple[Outcome, bytes]:
     """Submit a request as a new client, and wait for its outcome and reply."""
-    client = OneRequest()
-    port.open_client(client, 0)
-    await asyncio.wait([client.opened], timeout=OPEN_TIMEOUT_S)
-    client_id = client.opened.result() if client.opened.done() else None
+    client, client_id = OneRequest(), await open_client(port)
     if client_id is None:
         return Outcome.UNAVAILABLE, b""
     port.submit(client, Submission(client_id, 1, request if isinstance(request, bytes) else request.encode()))
@@ -279,21 +280,3 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
     if error is not None:
         raise RequestRefused("failed", f"{what}: {body.decode(errors='replace').strip()}")
     return ServiceReply(int(status_line.split()[1]), int(header_value(lines, EXIT_STATUS_HEADER.lower()) or 0), body)
-
-
-class OneRequest:
-    """A `ReplySink` for one client registration and one request."""
-
-    def __init__(self) -> None:
-        """Create the futures in the running event loop."""
-        loop = asyncio.get_running_loop()
-        self.opened: asyncio.Future[ClientId | None] = loop.create_future()
-        self.answered: asyncio.Future[tuple[Outcome, bytes]] = loop.create_future()
-
-    def client_opened(self, token: int, client: ClientId | None) -> None:
-        if not self.opened.done():
-            self.opened.set_result(client)
-
-    def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
-        if not self.answered.done():
-            self.answered.set_result((outcome, reply))

@@ -13,7 +13,7 @@ from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.voting.split_votes import VOID, is_disputed
+from replica_manager.core.voting.split_votes import ABSTAINED, VOID, is_disputed
 from replica_manager.core.voting.voter import Contradiction
 from replica_manager.protocol import status as reported
 from replica_manager.protocol.member_state import MemberState
@@ -282,6 +282,8 @@ def _votes(core: ManagerCore, record: RequestRecord) -> list[dict[str, Any]]:
 def _verdict(record: RequestRecord, digest: bytes | None) -> str:
     if digest is None:
         return "waiting"
+    if digest == ABSTAINED:
+        return "abstains"
     if record.stable_digest is not None:
         return "agrees" if digest == record.stable_digest else "differs"
     return "agrees" if len(set(record.votes.values())) == 1 else "differs"

@@ -189,7 +189,7 @@ def _replies(finding: Finding) -> Iterator[Remedy]:
 
 def _settling(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
     for horizon_s in _HORIZONS_S if finding.cause in (Cause.UNSAVED, Cause.BACKGROUND) else ():
-        if horizon_s > (service.horizon_s or 0):
+        if horizon_s > (service.horizon_s or 0) and not service.is_kept:
             cost = f"After each reply, the application's timeouts of up to {horizon_s} s expire at once."
             yield Remedy((Setting(("settle_s",), horizon_s),), _Rank.SETTLE, cost)
 
@@ -248,7 +248,7 @@ def _one_worker(service: ServiceDescription) -> Iterator[Setting]:
 
 
 def _restarts(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
-    if finding.cause not in (*_HISTORY, *_CHANCE) or service.restart_after == "request":
+    if finding.cause not in (*_HISTORY, *_CHANCE) or service.restart_after == "request" or service.is_kept:
         return
     if finding.cause in (Cause.MEMORY, Cause.ORDER):
         names = [name for name in WEB_SECTIONS if hasattr(getattr(service, name), "restart_on_rewind")]

@@ -35,7 +35,7 @@ from typing import Final, NamedTuple
 
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, SETTLE_VARIABLE, Description
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
-from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
+from exec_wrapper.protocol.operator_requests import JOB, RESTART, RUN, SERVER, OperatorRequest
 from exec_wrapper.protocol.outside_messages import DAEMON
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
@@ -109,6 +109,8 @@ _JOB_ROUNDS_MAX: Final = 20
 _ALL_EXPIRED_US: Final = 2 * 3600 * 1_000_000
 """Later than the deadline of any call."""
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
+_TIMER_STEPS_S = (1, 5, 60, 3600, 86400)
+_RESTART_SERVER = OperatorRequest(JOB, SERVER, [RESTART]).encode()
 
 
 class InitialState(NamedTuple):
@@ -338,12 +340,17 @@ class Rehearsal:
 
     def _order(self, payload: bytes) -> bytes:
         """Execute a request on the warm and any live instance, add it to the transcript, and return the reply."""
+        covered_count = max(self._transcript.snapshot_cursors[-1] - 1, 1)
+        is_snapshot_due = self._transcript.cursor - 1 >= _SNAPSHOT_FACTOR * covered_count
+        if is_snapshot_due and payload != _RESTART_SERVER:
+            self._stop_kept_server()  # An instance that loads the snapshot can only repeat a new life.
+            self._transcript.add_snapshot(self._warm.wrapper.take_state())
         request = Request(payload, self._timestamp_us, self._seed)
         self._seed = hashlib.sha256(self._seed).digest()  # So that a repeated step runs its jobs with the same seeds.
         number = self._transcript.cursor
-        if number - 1 >= _SNAPSHOT_FACTOR * max(self._transcript.snapshot_cursors[-1] - 1, 1):
-            self._transcript.add_snapshot(self._warm.wrapper.take_state())
-        if payload.startswith(CONTINUATION_PREFIX):
+        if self.description.keeps_server:
+            self._life = self._life or number
+        if self.description.keeps_server or payload.startswith(CONTINUATION_PREFIX):
             self._lives[number] = self._life
         self._origins.append(self._origin)
         self._steps.append(self._step)
@@ -357,6 +364,12 @@ class Rehearsal:
                 self._live = None
                 self._report("further requests are served, and compared after Ctrl-C")
         return execution.reply
+
+    def _stop_kept_server(self) -> None:
+        """If a kept server runs, stop it as a recovery would. The next request starts it."""
+        if self.description.keeps_server and self._life:
+            self._order(_RESTART_SERVER)
+            self._life = 0
 
     def _clear_outside(self) -> None:
         """End the calls that were open in the given state, and discard its outbox."""
@@ -410,22 +423,31 @@ class Rehearsal:
             self.send(encode_request("GET", "/", [("Host", self.description.host)]))
             if self._has_daemons:
                 self._daemons.finish()
-            if (container := self.description.container) and not container.runs_daemons:
+            if self.description.keeps_server:
+                self._run_timers()
+            elif (container := self.description.container) and not container.runs_daemons:
                 for process in container.lasting:
                     evidence = f"the container starts {process.name}; set daemons = true under [container]"
                     self.warn(Cause.DAEMON, evidence)
             del self._result.outcomes[step_count:]
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
             self._result.record_count = sum(1 for _ in read_fields(self._transcript.snapshot(self._transcript.cursor)))
-            if self.description.settle_ms is not None:
+            if self.description.settle_ms is not None and not self.description.keeps_server:
                 self._check_future(self._warm)
                 if writes := [outcome for outcome in self._result.outcomes if outcome.has_written or outcome.is_change]:
                     futures.repeat_after_timers(self._warm, self._transcript, writes[-1].number)
                     self._check_future(self._warm)
 
+    def _run_timers(self) -> None:
+        """Let a kept server's timers fire, and then stop it."""
+        for length_s in _TIMER_STEPS_S:
+            self._pass_time(length_s)
+            self._serve("the server's timers", OperatorRequest(JOB, SERVER, [RUN]).encode())
+        self._stop_kept_server()
+
     def _run_settled(self) -> None:
         """Find what the timers of a service without `settle_s` write after the reply, or still owe at the end."""
-        if self.description.settle_ms is not None or not self.description.http_address:
+        if self.description.settle_ms is not None or self.description.keeps_server or not self.description.http_address:
             return
         self._progress.begin(f"starting the {SETTLED} instance")
         instance = self._make_instance()
@@ -629,7 +651,7 @@ class Rehearsal:
         main = essential or differences
         diagnosis = cause_from_evidence(main, expected.observation, actual.observation)
         if number in self._lives:  # A restart would lose the daemon, so no experiment is possible.
-            diagnosis = diagnosis or (Cause.RANDOM, "two copies of the daemon differ")
+            diagnosis = diagnosis or (Cause.RANDOM, "two copies of the daemon or the kept server differ")
         cause, evidence = diagnosis or (Cause.RANDOM, "")
         finding = Finding(cause, number, request, evidence, excerpts=list(map(Excerpt.of, differences)))
         self._locate(finding, [change.place for change in main + differences])

@@ -99,6 +99,8 @@ def missing_redundancy(core: ManagerCore) -> str | None:
         # Suspicion has no consequence there: nobody could step in.
         lacking = set(cell.live_servers) ^ {record.server for record in active}
         return f"servers {sorted(lacking)} have no active domain" if lacking else None
+    if core.keeps_server:
+        extra = max(extra, 2 * len(cell.live_servers) - cell.threshold)
     if len(active) != cell.threshold + extra:
         return f"{[record.domain for record in active]} are active, {cell.threshold + extra} wanted"
     # What a server left behind that was about to join is given up when it comes again.
@@ -108,7 +110,9 @@ def missing_redundancy(core: ManagerCore) -> str | None:
         if record.suspicion or record.role is Role.STARTING:
             return f"{record.domain} is {record.role.value}, suspected: {record.suspicion or 'no'}"
     for server in cell.live_servers:
-        if not any(record.is_clean_passive for record in cell.domains_of(server)):
+        if core.keeps_server and sum(record.server == server for record in active) < 2:
+            return f"server {server} has fewer than two active domains"
+        if not core.keeps_server and not any(record.is_clean_passive for record in cell.domains_of(server)):
             return f"server {server} has no clean sleeper"
     if lacking_image := [server for server in cell.live_servers if lacks_image(cell, server)]:
         return f"servers {lacking_image} lack one of their images"

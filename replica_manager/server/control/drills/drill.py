@@ -24,7 +24,7 @@ from replica_manager.protocol.reasons import DISSENT, REPLACED, display_reason
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from replica_manager.server.control.drills.fault import Fault
-from replica_manager.server.control.service_requests import OneRequest
+from replica_manager.server.control.one_request import OneRequest
 from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.tally import Tally
 from replica_manager.system.clock import monotonic_ms

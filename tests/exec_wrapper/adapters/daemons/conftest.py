@@ -35,6 +35,7 @@ class DaemonCell(Cell):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.sent: list[core.Send] = []
+        self.replies: list[core.Reply] = []
         self.void_count = self.run_count = 0
         self.grace_s = 10
         self.lies_in: Callable[[bytes, bytes], bool] = lambda payload, update: False
@@ -118,6 +119,8 @@ class DaemonCell(Cell):
             elif isinstance(output := self._pending.pop(0), core.Order):
                 self.run_count += b'"work"' in output.payload
                 gateway.on_decided(output.ticket, *self.decide(output.payload), self.now_us // 1000)
+            elif isinstance(output, core.Reply):
+                self.replies.append(output)
             elif isinstance(output, core.Send):
                 self.sent.append(output)
                 answer = output.item.body if isinstance(output.item, m.Call) else b""

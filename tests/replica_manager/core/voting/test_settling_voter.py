@@ -23,7 +23,7 @@ from replica_manager.core.voting.settling_voter import (
     PROPOSAL_DELAY_MS,
     SettlingVoter,
 )
-from replica_manager.core.voting.split_votes import DISPUTED_REPLY, NO_UPDATE, VOID, split_digest
+from replica_manager.core.voting.split_votes import ABSTAINED, DISPUTED_REPLY, NO_UPDATE, VOID, split_digest
 from replica_manager.core.voting.vote_count import Stable
 from replica_manager.core.voting.voter import Contradiction, Verdict
 from replica_manager.protocol.identifiers import ClientId, DomainId
@@ -489,3 +489,35 @@ def test_a_continuation_that_only_lacks_votes_is_not_void() -> None:
     assert (bench.proposed(), bench.findings) == ([], [])
     bench.retire(A1)
     assert (bench.proposed(), bench.findings) == ([], [Verdict(1, "short")])
+
+
+# -- kept servers (J2) -----------------------------------------------------------------------------------------------
+
+
+def all_active() -> Bench:
+    bench = Bench()
+    for domain in (P0, P1):
+        bench.cell.table.change(bench.cell.domains[domain], Role.ACTIVE, "kept", 1)
+    return bench
+
+
+def test_abstentions_neither_win_nor_keep_a_server_from_proposing() -> None:
+    bench = all_active()
+    feed = bench.answer(A0, (DAEMON_LOST, b""))
+    bench.voter.record_vote(A1, 1, ABSTAINED)
+    bench.answer(P0, WRITE)
+    assert bench.proposed() == []
+    bench.hear(WRITE, P1)
+    assert bench.proposed() == [Settle(1, "", *WRITE)]
+    bench.voter.on_decided(Settle(1, "", *WRITE))
+    assert (bench.reported(), feed.rewinding_to) == ([], 1)
+
+
+def test_a_request_is_void_if_too_few_domains_have_the_server() -> None:
+    bench = all_active()
+    bench.answer(A0, WRITE)
+    for domain in (A1, P1):
+        bench.voter.record_vote(domain, 1, ABSTAINED)
+    assert bench.proposed() == []
+    bench.answer(P0, (DAEMON_LOST, b""))
+    assert bench.proposed() == [Void(1, "disagreement")]

@@ -1,0 +1,213 @@
+"""Runs a kept server: a daemon that also gets the clients' requests. See docs/internals/rules/kept-servers.md.
+
+Its record is a `Life`, as for any daemon. Every run changes the history, since the server may remember it (J1).
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext, suppress
+from http import HTTPStatus
+
+from exec_wrapper.adapters.daemons import rules
+from exec_wrapper.adapters.daemons.connection import ClientConnection
+from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
+from exec_wrapper.adapters.daemons.rules import Life
+from exec_wrapper.adapters.daemons.runs import Daemons
+from exec_wrapper.adapters.daemons.steps import Steps, Suspended
+from exec_wrapper.adapters.errors import RequestFailed
+from exec_wrapper.adapters.http.disk_guard import DiskGuard
+from exec_wrapper.adapters.http.exchange import accepts_connections
+from exec_wrapper.adapters.http.service import own_request
+from exec_wrapper.adapters.http.upkeep import Upkeep
+from exec_wrapper.adapters.outside.execution import Execution
+from exec_wrapper.adapters.outside.keeper import Keeper
+from exec_wrapper.adapters.outside.ledger import INTERRUPTED, Verdict
+from exec_wrapper.adapters.outside.records import new_id
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import Request
+from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
+from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
+
+Wish = http.HttpRequest | str
+"""A request for the server, the argument of the job `SERVER`, `RESTART_JOB`, or `ANSWER`."""
+ANSWER = "answer"
+"""The wish of a gateway that brings the answer to a call."""
+_STOPS = (RESTART, RESTART_JOB)
+_DONE, _HAS_MORE, _HAS_FAILED = (
+    http.HttpReply(*status, [], []) for status in ((200, b"OK"), (202, b"Accepted"), (409, b"Conflict"))
+)
+_DOWN = http.error_reply(503, "service-down", "The service has stopped, and starts again soon. Nothing was changed.")
+_DOWN.header_lines.append(b"Retry-After: 1")
+_UPSTREAM_TRIES, _UPSTREAM_PAUSE_US = 300, 200_000
+_LOST = "too few replicas had its memory, as after a power cut or a request on which they differed"
+
+
+class KeptServer:
+    """The server of one replica. All its attributes are equal on the replicas that have the same history."""
+
+    def __init__(self, upkeep: Upkeep, keeper: Keeper, daemons: Daemons) -> None:
+        self._upkeep, self._keeper, self._ledger, self._daemons = upkeep, keeper, keeper.ledger, daemons
+        self._processes = [spec for spec in upkeep.description.processes if not spec.is_database]
+        self._start_ms = max(spec.ready_timeout_ms for spec in self._processes)
+        self._due_us = 0
+        """When it has work to do, even if nothing else happens."""
+        self._has_listened = False
+        self._parked = ""
+        """The id under which the ledger has parked its first open call."""
+        self._request: http.HttpRequest | None = None
+        self._connection: ClientConnection | None = None
+        """Between runs, these two are those of the client that waits for that call (J7)."""
+
+    def is_lost(self, wish: Wish) -> bool:
+        """Return whether this replica must abstain, because it lacks the server that has made the state (J2)."""
+        return wish != RESET and OUTSIDE_DOMAIN_VARIABLE not in os.environ and self._lacks_server()
+
+    def _lacks_server(self) -> bool:
+        history = self._daemons.life(SERVER).history
+        return bool(history) and self._daemons.own_history(SERVER) != history
+
+    def decide(self, wish: Wish, execution: Execution) -> Verdict | None:
+        """Return the verdict, unless the server has to `run`."""
+        life, now_us = self._daemons.life(SERVER), execution.ordered.timestamp_us
+        if execution.is_tentative:  # Any request may change the server's memory.
+            return self._ledger.finish(execution, _DONE, has_changes=True)
+        if wish == RESET:
+            return self.end(_DONE, now_us, _LOST)
+        is_parked = bool(life.history) and not self._lacks_server() and self._ledger.is_parked(self._parked)
+        if execution.resume:  # The life that has made the call may have ended.
+            is_awaited = is_parked and execution.resume.id == self._parked
+            return None if is_awaited else self._ledger.fail(execution, INTERRUPTED)
+        if life.history:
+            has_work = now_us >= self._due_us or self._daemons.has_missed_change(SERVER)
+            if wish in (RUN, RESUME) and not has_work and is_parked == bool(self._parked):
+                return Verdict(_DONE, {})
+            return Verdict(_HAS_MORE, {}) if wish in _STOPS and is_parked else None
+        if wish == RESTART_JOB:
+            return _verdict(_HAS_FAILED if life.failure else _DONE, rules.held(life, now_us))
+        if wish == RESTART or not (wish == RESUME or rules.is_due(life, now_us)):
+            return Verdict(_DOWN if isinstance(wish, http.HttpRequest) else _DONE, {})
+        return None
+
+    def end(self, reply: http.HttpReply, now_us: int, failure: str) -> Verdict:
+        """End the life as after a crash (J6)."""
+        self._daemons.kill(SERVER)
+        return _verdict(reply, self._daemons.ended(SERVER, self._daemons.life(SERVER), now_us, failure))
+
+    def run(self, wish: Wish, execution: Execution, body_bytes_max: int) -> Verdict:
+        """Start the server if necessary, and let it catch up with the agreed time. Then carry out the wish.
+
+        Raises:
+            RequestFailed: the caller must undo the changes, and `end` the life.
+        """
+        context, life = execution.ordered, self._daemons.life(SERVER)
+        now_us, is_new = context.timestamp_us, not life.history or self._lacks_server()
+        if is_new:
+            self.close_client()
+            life, self._has_listened, self._parked = rules.begun(life, now_us), False, ""
+            self._daemons.start(SERVER, life, context).time_us = max(now_us, life.reached_us)
+        server = self._daemons.kept(SERVER)
+        walks = is_new or rules.may_walk(server.time_us, now_us, self._daemons.has_missed_change(SERVER))
+        server.follow_clock(now_us)
+        server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
+        server.sequence = context.sequence
+        with self._stepping(server, execution) as steps:
+            has_answer = self._pass_answer(server, execution)
+            leap_us = now_us if has_answer else 0 if walks else now_us - rules.LAG_US
+            reply, ending = self._carry_out(wish, steps, steps.catch_up(leap_us, now_us), body_bytes_max)
+            while server.calls and not ending.has_exited and not self._keeper.fits_call(server.calls[0].call):
+                server.refuse_calls("the call is too large to be stored")
+                reply, ending = self._carry_out(ANSWER, steps, steps.finish(), body_bytes_max, reply)
+        server.history, server.cut_us = new_id(context, 0), now_us if ending.is_cut else None
+        self._due_us = 0 if ending.is_cut else server.time_us + ending.due_us
+        life = rules.recovered(life, now_us)._replace(history=server.history, reached_us=server.time_us)
+        call = None if ending.has_exited else next(((one.call, one.rule) for one in server.calls), None)
+        if ending.has_exited:
+            life = self._after_exit(life, wish, now_us, ending.failure)
+        verdict, self._parked = self._ledger.end_server_run(execution, reply, call, self._parked)
+        return verdict._replace(writes={**verdict.writes, rules.key_of(SERVER): m.pack(life)})
+
+    def _pass_answer(self, server: KeptDaemon, execution: Execution) -> bool:
+        """Answer the parked call, if this run brings its answer or the ledger has given it up."""
+        is_abandoned = bool(self._parked) and not self._ledger.is_parked(self._parked)
+        if is_abandoned:
+            self.close_client()
+            self._parked = ""
+        if is_abandoned or execution.resume:
+            server.answer_first_call(execution.take_answer() or m.NO_ANSWER)
+        return is_abandoned or execution.resume is not None
+
+    def _carry_out(
+        self, wish: Wish, steps: Steps, ending: Ending, body_bytes_max: int, reply: http.HttpReply | None = None
+    ) -> tuple[http.HttpReply | None, Ending]:
+        """Return no reply if a client must wait for a call. `reply` is one that this run has already produced."""
+        if isinstance(wish, http.HttpRequest):
+            self._request = wish
+        if self._request is not None:
+            with suppress(Suspended):
+                return self._serve(steps, self._request, body_bytes_max), steps.finish()
+            return None, ending._replace(is_cut=True)
+        if wish in _STOPS and not ending.has_exited:
+            ending = steps.stop(ending)
+            return _HAS_FAILED if ending.failure else _DONE, ending
+        return reply or (_HAS_MORE if ending.is_cut else _DONE), ending
+
+    def _after_exit(self, life: Life, wish: Wish, now_us: int, failure: str) -> Life:
+        """The server's last writes stay, as on an ordinary machine."""
+        self._daemons.kill(SERVER)
+        if wish not in _STOPS:
+            return self._daemons.ended(SERVER, life, now_us, failure or "it has exited")
+        life = self._daemons.ended(SERVER, life._replace(is_stopping=True), now_us, failure)
+        return rules.held(life, now_us) if wish == RESTART_JOB else life._replace(not_before_us=0)
+
+    def _serve(self, steps: Steps, request: http.HttpRequest, body_bytes_max: int) -> http.HttpReply:
+        if not self._has_listened:
+            self._await_start(steps)
+        steps.allow(self._upkeep.description.request_timeout_ms)
+        self._connection = self._connection or ClientConnection(self._upkeep.description, request)
+        reply = self._connection.read_reply(steps, body_bytes_max)
+        self.close_client()
+        return reply
+
+    def close_client(self) -> None:
+        """Close the connection of the present client, if there is one."""
+        if self._connection is not None:
+            self._connection.close()
+        self._request = self._connection = None
+
+    def _await_start(self, steps: Steps) -> None:
+        """Wait until every process listens. A container's web server may listen before the application behind it."""
+        description = self._upkeep.description
+        steps.allow(self._start_ms)
+        for address in filter(None, (spec.ready_address for spec in self._processes)):
+            while not ((is_idle := steps.work()) and accepts_connections(address)):
+                if is_idle and not steps.wait():
+                    raise RequestFailed(f"it does not listen at {address}")
+        probe = own_request(next(iter(description.warm_up), Request("/")), description)
+        for _ in range(_UPSTREAM_TRIES if description.container else 0):
+            with closing(ClientConnection(description, probe)) as connection:
+                if connection.read_reply(steps, 0).status != HTTPStatus.BAD_GATEWAY:
+                    break
+            steps.pause(_UPSTREAM_PAUSE_US)
+        self._has_listened = True
+
+    @contextmanager
+    def _stepping(self, server: KeptDaemon, execution: Execution) -> Iterator[Steps]:
+        upkeep, context = self._upkeep, execution.ordered
+        service, steps = upkeep.service, Steps(server, DiskGuard(upkeep.description))
+        steps.allow(upkeep.description.request_timeout_ms if self._has_listened else self._start_ms)
+        service.shim.set_run_time(context.timestamp_us)
+        with (
+            nullcontext() if self._has_listened else service.starting(),
+            server.keeping_sessions(),
+            upkeep.exits.open_for(execution, server.calls),
+            upkeep.unreplicated.during_request(),
+            service.shim.request(server.time_us, context.seed),
+        ):
+            yield steps
+        if not service.are_databases_running():
+            raise RequestFailed("a database has exited")
+
+
+def _verdict(reply: http.HttpReply, life: Life) -> Verdict:
+    return Verdict(reply, {rules.key_of(SERVER): m.pack(life)})

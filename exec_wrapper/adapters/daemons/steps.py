@@ -1,0 +1,96 @@
+"""Moves a kept server through one run: lets it work, and moves its clock when it waits (J4)."""
+
+import time
+from collections.abc import Callable
+
+from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
+from exec_wrapper.adapters.errors import RequestTimeout
+from exec_wrapper.adapters.http.disk_guard import DiskGuard
+
+_DRAIN_US, _DRAIN_STEP_US = 5_000_000, 250_000
+
+
+class Suspended(Exception):
+    """Raised when the server is idle and waits for the answer to a call, which only a later run can bring."""
+
+
+def _sleep(length_s: float) -> bool:
+    time.sleep(length_s)
+    return False
+
+
+class Steps:
+    """The steps of one run. Each raises `RequestFailed` if the server must be killed."""
+
+    def __init__(self, server: KeptDaemon, disk: DiskGuard) -> None:
+        self._server, self._disk = server, disk
+        self._deadline_s, self._waits_us, self._due_us = 0.0, 0, 0
+
+    def allow(self, time_ms: int) -> None:
+        """From now on, the server may work for this long, and also wait for this long."""
+        self._deadline_s, self._waits_us = time.monotonic() + time_ms / 1000, time_ms * 1000
+
+    def _check(self) -> None:
+        self._disk.check()
+        if time.monotonic() > self._deadline_s:
+            raise RequestTimeout("the server has not become idle in time")
+
+    def catch_up(self, leap_us: int, now_us: int) -> Ending:
+        """Fire the timers that are due. Even if that ends early, a request must see the agreed time."""
+        ending = self._server.run(leap_us, now_us, False, self._check, lambda: None)
+        if not ending.has_exited and self._server.time_us < now_us:
+            self._server.leap(now_us)
+        return ending
+
+    def work(self) -> bool:
+        """Let it run for a while without moving its clock, and return whether it is then idle."""
+        due_us = self._server.step(self._check)
+        if due_us is not None:
+            self._due_us = due_us
+        return due_us is not None
+
+    def wait(self, sleep: Callable[[float], bool] = _sleep, may_suspend: bool = True) -> bool:
+        """Move an idle server's clock to its next timer, unless `sleep` returns True. Return False if its time is up.
+
+        The wait takes its real length, so that the server's clock never gets ahead of the cell's.
+
+        Raises:
+            Suspended: it has an open call.
+        """
+        if self._server.has_exited:
+            return False
+        if self._server.calls and self._server.may_pause() and may_suspend:
+            raise Suspended
+        if self._server.calls:
+            self._server.refuse_calls(*() if may_suspend else ["the reply to its request had already exceeded 1 MiB"])
+            return True
+        length_us = min(self._due_us, self._waits_us)
+        self._deadline_s += length_us / 1e6
+        if sleep(length_us / 1e6):
+            return True
+        self._waits_us -= length_us
+        self._server.leap(self._server.time_us + length_us)
+        return length_us == self._due_us
+
+    def pause(self, length_us: int) -> Ending:
+        """Let this much time pass."""
+        time.sleep(length_us / 1e6)
+        self._deadline_s += length_us / 1e6
+        return self.catch_up(0, self._server.time_us + length_us)
+
+    def finish(self) -> Ending:
+        """Let the server see that a connection is closed, and end any transaction."""
+        return self._server.run(0, self._server.time_us, False, self._check, lambda: None)
+
+    def stop(self, ending: Ending) -> Ending:
+        """Let its next timers fire, since many servers save from those and not at a signal. Then stop it (J3)."""
+        end_us = self._server.time_us + _DRAIN_US
+        while not ending.has_exited and self._server.time_us + ending.due_us < end_us:
+            self._server.refuse_calls("the server was stopping")
+            ending = self.pause(max(ending.due_us, _DRAIN_STEP_US))
+        began_us = self._server.time_us
+        while not ending.has_exited:
+            self._server.refuse_calls("the server was stopping")
+            ending = self._server.run(0, self._server.time_us, True, self._check, lambda: None)
+        time.sleep((self._server.time_us - began_us) / 1e6)
+        return ending

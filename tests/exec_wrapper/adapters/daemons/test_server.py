@@ -1,0 +1,181 @@
+"""A kept server on two replicas, which must agree on everything. Source: docs/internals/rules/kept-servers.md."""
+
+import ast
+import sys
+from dataclasses import replace
+
+import pytest
+
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.operator_requests import (
+    JOB,
+    RESET,
+    RESTART,
+    RESTART_JOB,
+    RESUME,
+    RUN,
+    SERVER,
+    OperatorRequest,
+)
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_LOST
+from exec_wrapper.service_adapter import SequencedUpdate
+from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.gateway import core
+from tests.exec_wrapper.adapters.daemons.conftest import HERE, DaemonCell
+from tests.exec_wrapper.adapters.outside.replicas import HOST, body
+
+pytestmark = pytest.mark.slow
+
+
+def begin(cell: DaemonCell, timeout_ms: int = 60_000) -> None:
+    for _ in range(2):
+        plain = cell.describe()
+        command = [sys.executable, "-S", str(HERE / "kept_site.py"), plain.http_address.removeprefix("unix:")]
+        server = replace(plain.processes[0], command=command, stop_signal="SIGTERM")
+        kept = replace(plain, processes=[server], read_prefixes=[], keeps_server=True, request_timeout_ms=timeout_ms)
+        kept = replace(kept, outside=[OutsideRule(f"http://{HOST}/charge", ["POST"], m.EFFECT)])
+        cell.active = [*getattr(cell, "active", ()), cell.start(kept)]
+
+
+def post(expression: str, data: bytes = b"") -> bytes:
+    content = expression.encode() + b"\n" + data
+    return b"POST / HTTP/1.1\r\nHost: site\r\nContent-Length: %d\r\n\r\n%b" % (len(content), content)
+
+
+def reply_to(cell: DaemonCell, payload: bytes) -> bytes:
+    outcome, reply = cell.decide(payload)
+    assert outcome is Outcome.ANSWERED, cell.differing
+    return reply
+
+
+def ask(cell: DaemonCell, expression: str, data: bytes = b""):
+    return ast.literal_eval(body(reply_to(cell, post(expression, data))))
+
+
+def order(cell: DaemonCell, action: str, job: str = SERVER) -> int:
+    return int(reply_to(cell, OperatorRequest(JOB, job, [action] if action else []).encode()).split()[1])
+
+
+def crashes(cell: DaemonCell) -> list[str]:
+    return [one.text for one in cell.active[0].take_notices() if one.kind == BACKGROUND_SKIPPED]
+
+
+def test_the_memory_and_the_writes_of_the_start_last_through_a_graceful_restart(cell: DaemonCell) -> None:
+    begin(cell)
+    assert [ask(cell, f"notes.append('{number}') or len(notes)") for number in range(3)] == [1, 2, 3]
+    assert ask(cell, "data.decode()", b"x" * 3_000_000) == "x" * 3_000_000
+    assert order(cell, RESTART) == 200
+    assert ask(cell, "notes, STARTS.read_text()") == (["0", "1", "2"], "xx")
+    assert crashes(cell) == []
+
+
+def test_a_timer_that_is_due_soon_fires_before_a_restart(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "later(1, lambda: (DATA / 'late').write_text(str(time.time())))")
+    assert order(cell, RESTART) == 200
+    assert ask(cell, "float((DATA / 'late').read_text()) <= time.time()")
+
+
+def test_timers_fire_at_their_times_however_many_requests_come(cell: DaemonCell) -> None:
+    begin(cell)
+    began_s = ask(cell, "later(900, lambda: notes.append(str(time.time())) or save()) or time.time()")
+    assert not any(ask(cell, "notes") for _ in range(20))
+    update_count = len(cell.updates)
+    while cell.now_us < (began_s + 895) * 1e6:
+        cell.now_us += 5_000_000
+        order(cell, RUN)
+    assert len(cell.updates) <= update_count + 1, "only the run in which the timer is due may have an update"
+    cell.now_us += 6_000_000
+    order(cell, RUN)
+    assert began_s + 900 <= float(ask(cell, "SAVED.read_text()")) <= cell.now_us / 1e6
+
+
+def test_a_replica_that_has_missed_or_undone_a_request_abstains(cell: DaemonCell) -> None:
+    begin(cell)
+    first, second = cell.active
+    ask(cell, "1")
+    context = cell.context()
+    update = first.execute(post("notes.append('a')"), context).update
+    second.apply_updates([SequencedUpdate(context.sequence, update)], context.sequence)
+    context = cell.context()
+    assert second.execute(post("notes"), context) == (DAEMON_LOST, b"")
+    assert body(first.execute(post("notes"), context).reply) == "['a']"
+    first.rewind(context.sequence)
+    first.apply_updates([], context.sequence)
+    assert reply_to(cell, post("notes")) == DAEMON_LOST
+    assert order(cell, RESET) == 200
+    assert ask(cell, "notes, STARTS.read_text()") == ([], "xx")
+    assert ["too few replicas" in one for one in crashes(cell)] == [True]
+
+
+def test_no_request_starts_a_server_that_was_stopped_with_the_cell(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "notes.append('a')")
+    assert order(cell, "", RESTART_JOB) == 200
+    cell.now_us += 30_000_000
+    assert order(cell, RUN) == 200
+    assert reply_to(cell, post("notes.append('b')")).startswith(b"HTTP/1.1 503 ")
+    assert order(cell, RESUME) == 200
+    assert ask(cell, "notes") == ["a"]
+
+
+@pytest.mark.long
+def test_a_reply_that_never_ends_costs_no_memory(cell: DaemonCell) -> None:
+    begin(cell, timeout_ms=3000)
+    assert b"late-reply" in reply_to(cell, post("notes.append('a') or time.sleep(1000)"))
+    assert b"no-reply" in reply_to(cell, post("notes.append('b') or 1 / 0"))
+    assert ask(cell, "time.sleep(1) or notes") == ["a", "b"]
+    assert crashes(cell) == []
+
+
+@pytest.mark.long
+def test_a_run_that_fails_is_undone_and_the_next_request_starts_the_server(cell: DaemonCell) -> None:
+    begin(cell, timeout_ms=3000)
+    ask(cell, "notes.append('a') or save()")
+    assert reply_to(cell, post("notes.append('b') or save() or any(iter(int, 1))")).startswith(b"HTTP/1.1 504 ")
+    assert ask(cell, "notes, STARTS.read_text()") == (["a"], "xx")
+    assert ["service-timeout" in one for one in crashes(cell)] == [True]
+
+
+def through_gateway(cell: DaemonCell, *expressions: str) -> list:
+    """Submit requests at the same time."""
+    for number, expression in enumerate(expressions):
+        cell.gateway.submit(number, post(expression), cell.now_us // 1000)
+    cell.wait(3)
+    replies: list[core.Reply] = sorted(cell.replies)
+    cell.replies.clear()
+    return [ast.literal_eval(body(one.reply)) for one in replies]
+
+
+def test_a_request_goes_on_after_each_call_while_others_wait(cell: DaemonCell) -> None:
+    begin(cell)
+    cell.start_gateway()
+    first = "notes.append('before') or notes.extend([call('a'), call('b')]) or list(notes)"
+    assert through_gateway(cell, first, "notes + [call('c')]", "len(notes)") == [
+        ["before", "a", "b"],
+        ["before", "a", "b", "c"],
+        3,
+    ]
+    assert ([one.item.body for one in cell.sent], cell.void_count, crashes(cell)) == ([b"a", b"b", b"c"], 0, [])
+
+
+def test_a_call_in_the_background_delays_no_request(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "later(0, lambda: notes.append(call('a')))")
+    assert ask(cell, "notes") == []
+    assert order(cell, RESTART) == 202
+    cell.start_gateway()
+    waiting = "[time.sleep(0.01) for _ in iter(lambda: len(notes), 1)] and notes"
+    assert through_gateway(cell, waiting) == [["a"]]
+    assert (len(cell.sent), order(cell, RESTART), crashes(cell)) == (1, 200, [])
+
+
+@pytest.mark.long
+def test_an_abandoned_call_costs_no_memory(cell: DaemonCell) -> None:
+    begin(cell)
+    assert b"needs-gateway" in reply_to(cell, post("notes.append('before') or notes.append(call('a'))"))
+    assert order(cell, RUN) == 503
+    cell.now_us += 200_000_000
+    assert [order(cell, RUN), order(cell, RUN)] == [503, 200]
+    assert ask(cell, "notes") == ["before", "failed"]
