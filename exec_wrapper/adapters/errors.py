@@ -52,5 +52,17 @@ class WriteRefused(RequestFailed):
     """Raised when a request has written to a file that the service's start had changed, since that change is undone."""
 
 
+class UnreplicatedWrite(WorkerCrashed):
+    """Raised when a request has written data outside the stores. No trace of that is left, except in memory."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(f"it has written to {path}; add that to `state`, or to `state_exclude` if it may be lost")
+        self.path = path
+
+
+class UnseenMapping(WorkerCrashed):
+    """Raised when a request has tried to get a writable mapping that no store would see."""
+
+
 class DiskFull(RequestFailed):
     """Raised when a request takes too much space. The application has been killed."""

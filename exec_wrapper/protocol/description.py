@@ -219,7 +219,7 @@ class Container:
     writable: list[str] = field(default_factory=list)
     """The directories that the setup creates, or gives to `user` if that cannot write to them."""
     excluded: list[str] = field(default_factory=list)
-    """The volumes that the operator has chosen not to replicate."""
+    """The patterns of `state_exclude` that are outside the stores, such as whole volumes."""
     lasting: list[Lasting] = field(default_factory=list)
     """The daemons that the container starts by itself. The setup finds them."""
     runs_daemons: bool = False
@@ -332,6 +332,8 @@ class Description:
     """The one process that is no database runs like a daemon, and its memory is state."""
     https_address: str = ""
     """If set, it replaces `http_address` for a request whose client has used HTTPS. It speaks plain HTTP too."""
+    excluded_paths: list[str] = field(default_factory=list)
+    """The patterns of `state_exclude` that are outside the stores. A container has them in `excluded`."""
 
     @property
     def calls_any_host(self) -> bool:

@@ -76,6 +76,11 @@ DISK_FULL = error_reply(507, "disk-full", "The request needs more disk space tha
 UNSUPPORTED = error_reply(
     500, "unsupported-change", "The request made a change that cannot be replicated. Nothing was changed."
 )
+UNREPLICATED = error_reply(
+    500,
+    "unreplicated-write",
+    "The request wrote to a path that is in neither `state` nor `state_exclude`. Nothing was changed.",
+)
 UPDATE_TOO_LARGE = error_reply(
     507, "update-too-large", "The request's changes exceed [limits] frame_bytes_max. Nothing was changed."
 )

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
+from exec_wrapper.stores.files.selection import may_exclude_from
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
 from images.input_limits import load_json
@@ -122,9 +123,10 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
     state = _outermost([*service.state, *_volumes(path for path in volumes if path not in service.state_exclude)])
     excluded = [path for path in service.state_exclude if path.startswith(tuple(f"{top}/" for top in state))]
     excluded_volumes = [path for path in service.state_exclude if path not in excluded]
-    if stray := [path for path in excluded_volumes if path in state or path not in volumes]:
-        message = f"`state_exclude` has {stray[0]}, which is not inside a volume or a state directory."
-        raise RecipeInvalid(message, "Correct or remove it: other paths are not replicated anyway.")
+    for pattern in excluded_volumes:
+        if lost := [path for path in state if may_exclude_from(pattern, path)]:
+            message = f"{pattern} in `state_exclude` overlaps {lost[0]}, which is replicated."
+            raise RecipeInvalid(message, "Begin it with that directory and a slash, or name a path outside it.")
     for pattern in excluded:
         covered = "[^/]*".join(map(re.escape, pattern.split("*"))) + "/"
         if lost := [path for path in service.state if re.match(covered, path + "/")]:

@@ -283,6 +283,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         settle_ms=service.horizon_s and service.horizon_s * 1000,
         keeps_server=service.is_kept,
         has_own_network=True,
+        excluded_paths=[] if service.container else _outside_of(directories, service.state_exclude),
         leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),
         daemons=list(guest_daemons(service)),
@@ -292,6 +293,10 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         outside_certificate=outside.CERTIFICATE_PATH if outside.hosts(service, "https") else "",
     )
     return description if service.redis is None else _with_redis(description, service.redis, service.release)
+
+
+def _outside_of(directories: Sequence[str], patterns: Sequence[str]) -> list[str]:
+    return [pattern for pattern in patterns if not pattern.startswith(tuple(f"{top}/" for top in directories))]
 
 
 def _with_redis(description: guest.Description, preset: Redis, release: str) -> guest.Description:

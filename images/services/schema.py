@@ -503,7 +503,7 @@ class ServiceDescription(Struct, frozen=True):
     secret_environment: dict[VariableName, Identifier] = {}
     """Environment variables whose values are secrets, each with the name of its file in `secrets/`."""
     state_exclude: list[PathPattern] = []
-    """Paths in state directories that are not replicated. `*` stands for any part of one name."""
+    """Paths that requests may write to, and that are not replicated. `*` stands for any part of one name."""
     restart_after_warm_up: bool = True
     """If False, processes that cache state keep running when the writes of the warm-up are undone."""
     asgi: Asgi | None = None

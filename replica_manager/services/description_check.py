@@ -15,6 +15,7 @@ from exec_wrapper.adapters import shim
 from exec_wrapper.adapters.go.preparation import obstacle
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
+from exec_wrapper.stores.files.selection import may_exclude_from
 from exec_wrapper.stores.redis import server as redis
 from images.errors import BuildFailed
 from images.input_limits import GENERATED_BYTES_MAX, load_toml, read_limited
@@ -279,11 +280,11 @@ def _check_exclusions(service: ServiceDescription, report: Report) -> None:
         return  # Only the build knows the volumes of a container image.
     directories = [*service.state, *(web_tier(service).state if service.php else ())]
     for index, pattern in enumerate(service.state_exclude):
-        if not any(pattern.startswith(directory + "/") for directory in directories):
-            hint = "begin it with a directory in `state`, or remove it: other paths are not replicated anyway"
-            report.error(
-                ("state_exclude", index), f"{pattern} is not inside a state directory", hint, uses=(("state",),)
-            )
+        others = [directory for directory in directories if not pattern.startswith(directory + "/")]
+        if lost := [directory for directory in others if may_exclude_from(pattern, directory)]:
+            message = f"{pattern} overlaps the state directory {lost[0]}"
+            hint = "begin it with that directory and a slash, or name a path outside it"
+            report.error(("state_exclude", index), message, hint, uses=(("state",),))
 
 
 def _overlap(directory: str, others: Iterable[str]) -> str | None:

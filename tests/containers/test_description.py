@@ -58,16 +58,18 @@ def test_the_service_runs_in_the_container_and_its_databases_do_not() -> None:
 
 def test_volumes_become_stores_in_the_tree() -> None:
     volumes = {path: {} for path in ("/data/", "/data/a", "../../home", "/tmp", "/var/log/app", "/cache")}
-    guest = compile_description(resolved('state = ["/data/b", "/b"]\nstate_exclude = ["/cache"]', Volumes=volumes))
+    guest = compile_description(
+        resolved('state = ["/data/b", "/b"]\nstate_exclude = ["/cache", "/o*"]', Volumes=volumes)
+    )
     paths = {store.name: store.options["path"] for store in guest.stores}
     assert paths == {name: f"{CONTAINER_ROOT}/{name}" for name in ("b", "data", "home")}
     assert guest.container is not None
-    assert guest.container.excluded == ["/cache"]
+    assert guest.container.excluded == ["/cache", "/o*"]
     assert guest.container.writable == ["/cache", "/data/a", "/var/log/app"]
     with pytest.raises(RecipeInvalid, match="`state` has /data/cache/sessions"):
         resolved('state = ["/data/cache/sessions"]\nstate_exclude = ["/data/c*"]', Volumes=volumes)
-    with pytest.raises(RecipeInvalid, match="/dta/log"):
-        resolved('state_exclude = ["/dta/log"]', Volumes=volumes)
+    with pytest.raises(RecipeInvalid, match="overlaps /data"):
+        resolved('state_exclude = ["/d*/log"]', Volumes=volumes)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ import ctypes
 import errno
 import os
 import struct
+from collections.abc import Iterable
 
 from exec_wrapper.adapters.container.tree import Account
 
@@ -42,6 +43,7 @@ _NUMBER_OFFSET, _ARCHITECTURE_OFFSET = 0, 4
 _AMD64, _FIRST_X32_CALL = 0xC000003E, 0x40000000
 _ALLOW, _FAIL = 0x7FFF0000, 0x50000
 _RECEIVING_CALLS = {"recvmsg": 47, "recvmmsg": 299, "seccomp": 317, "io_uring_setup": 425, "pidfd_getfd": 438}
+_ASYNCHRONOUS_CALLS = {"io_setup": 206, "io_uring_setup": 425}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _prctl, _capget, _capset = _libc.prctl, _libc.capget, _libc.capset
@@ -72,11 +74,23 @@ def stay_out_of_reach(account: Account) -> None:
 
 def refuse_descriptors() -> None:
     """Let the system calls fail through which a process can get a descriptor from another one."""
+    _refuse_calls(_RECEIVING_CALLS.values(), foreign=_FAIL | errno.ENOSYS)
+
+
+def refuse_unseen_writes() -> None:
+    """Let asynchronous I/O fail, since no store would notice its writes. Libraries fall back to ordinary calls."""
+    if os.geteuid():
+        _check(_prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    _refuse_calls(_ASYNCHRONOUS_CALLS.values(), foreign=_ALLOW)
+
+
+def _refuse_calls(numbers: Iterable[int], foreign: int) -> None:
+    """`foreign` is the result for all calls of another architecture."""
     # A seccomp filter. Each instruction is (operation, skipped if true, skipped if false, value).
     refuse = (_RETURN, 0, 0, _FAIL | errno.ENOSYS)
-    program = [(_LOAD, 0, 0, _ARCHITECTURE_OFFSET), (_JUMP_IF_EQUAL, 1, 0, _AMD64), refuse]
+    program = [(_LOAD, 0, 0, _ARCHITECTURE_OFFSET), (_JUMP_IF_EQUAL, 1, 0, _AMD64), (_RETURN, 0, 0, foreign)]
     program += [(_LOAD, 0, 0, _NUMBER_OFFSET), (_JUMP_IF_AT_LEAST, 0, 1, _FIRST_X32_CALL), refuse]
-    for number in _RECEIVING_CALLS.values():
+    for number in numbers:
         program += [(_JUMP_IF_EQUAL, 0, 1, number), refuse]
     program.append((_RETURN, 0, 0, _ALLOW))
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))

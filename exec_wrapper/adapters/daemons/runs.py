@@ -272,7 +272,8 @@ class Daemons:
         last_us = rules.last_time_us(life, context.timestamp_us)
         self._service.shim.set_run_time(context.timestamp_us)
         page = self._service.shim.request(daemon.time_us, context.seed)
-        with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request(), page:
+        guard = self._service.unreplicated.guarded(bool(daemon.history))  # An entry point writes its configuration.
+        with exits.open_for(execution, daemon.calls), guard, page:
             if daemon.calls:
                 daemon.answer_first_call(answer)
             while True:

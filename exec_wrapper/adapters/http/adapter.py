@@ -85,8 +85,7 @@ class GenericAdapter:
         bytes_max = self._runner.result_bytes_max
         reply = http.find_refusal(self._description.refusals, parsed)
         if reply is None:
-            with self._upkeep.unreplicated.during_request():
-                reply = self._upkeep.lanes.read(parsed, context, bytes_max)
+            reply = self._upkeep.lanes.read(parsed, context, bytes_max)
         if reply is None:
             return None
         self._runner.failures.count(request, reply)

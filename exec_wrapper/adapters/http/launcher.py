@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from exec_wrapper.adapters.container.privileges import become, stay_out_of_reach
+from exec_wrapper.adapters.container.privileges import become, refuse_unseen_writes, stay_out_of_reach
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import Launch
 from exec_wrapper.adapters.container.tree import Account, Tree
@@ -98,7 +98,7 @@ class Launcher:
 
         Args:
             preload: whether it loads the shim.
-            tag: if not 0, marks the process and its descendants; see `process_table`.
+            tag: if not 0, marks the process and its descendants as the application's; see `process_table`.
             orphan_signal: is sent to it when the calling thread ends.
             supervisor: gives it a virtual clock.
             options: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.
@@ -110,7 +110,10 @@ class Launcher:
         options["supervisor"] = supervisor
         if container is None:
             place, confine = (spec.user, environment, spec.working_directory), self._confinement_of(spec)
-            confine = confine or (become if supervisor and supervisor.takes_turns else None)  # It must first mount.
+            needs_root = (tag and not os.geteuid()) or (
+                supervisor and supervisor.takes_turns
+            )  # For filters and mounts.
+            confine = confine or (become if needs_root else None)
             return spawn(command, *place, orphan_signal, tag, confine, **options)
         account = container.tree.account(spec.user)
         has_terminal = "stdin" in options and options["stdin"] is None and os.isatty(0)
@@ -191,6 +194,8 @@ def _start(
             show_own_processes(root)
         if supervisor:
             supervisor.attach()
+        if tag:
+            refuse_unseen_writes()
         if enter:
             enter()
         prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)

@@ -81,7 +81,15 @@ _GROUP_REPLY_BYTES = 256 * 1024
 WINDOW = 20
 FAILURES_MIN = 5
 """The share of failures is high from this many of the last `WINDOW` requests."""
-_FAILURES = (http.CRASHED, http.TIMED_OUT, http.WORK_NOT_FINISHED, http.DISK_FULL, http.UNSUPPORTED, http.ENDLESS_REPLY)
+_FAILURES = (
+    http.CRASHED,
+    http.TIMED_OUT,
+    http.WORK_NOT_FINISHED,
+    http.DISK_FULL,
+    http.UNSUPPORTED,
+    http.ENDLESS_REPLY,
+    http.UNREPLICATED,
+)
 
 
 def _cause_of(failure: http.HttpReply) -> str:
@@ -381,7 +389,7 @@ class Runner:
     def _run(self, work: Work, execution: Execution) -> Verdict:
         """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
         try:
-            with self._upkeep.exits.open_for(execution), self._upkeep.unreplicated.during_request():
+            with self._upkeep.exits.open_for(execution):
                 reply = work(execution.request.context)
         except Parked:
             return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
@@ -523,7 +531,7 @@ class Runner:
         if isinstance(work, http.HttpReply):
             return work
         self._upkeep.begin_request(execution.ordered)
-        with self._upkeep.exits.open_for(execution), self._upkeep.unreplicated.during_request():
+        with self._upkeep.exits.open_for(execution):
             reply = work(execution.ordered)
         self._upkeep.require_no_lost_write()
         verdict = self._ledger.finish(execution, reply, has_changes=False)

@@ -38,6 +38,7 @@ from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
 from exec_wrapper.adapters.http.settling import Settling
 from exec_wrapper.adapters.http.streams import Streams, is_working
+from exec_wrapper.adapters.http.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
 from exec_wrapper.adapters.shim import REMEDY, Shim
 from exec_wrapper.protocol.description import Command, Description, Request, Step
@@ -123,6 +124,7 @@ class Service:
         self.container: RunningContainer | None = None
         if description.container:
             self.container = first.container if first else RunningContainer(description)
+        self.unreplicated = UnreplicatedFiles(description, self.shim)
         self.launcher = Launcher(description, self.shim, self.container)
         is_kept = serves and description.keeps_server  # The application then runs like a daemon, and not here.
         is_settled = description.settle_ms is not None and (serves or first is not None) and not is_kept
@@ -487,7 +489,7 @@ class Service:
             disk.check()
 
         try:
-            with self.shim.request(context.timestamp_us, context.seed), self.paced():
+            with self.unreplicated.guarded(), self.shim.request(context.timestamp_us, context.seed), self.paced():
                 try:
                     yield check
                 except WorkerCrashed:

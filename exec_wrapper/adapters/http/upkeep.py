@@ -13,7 +13,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from exec_wrapper.adapters.container.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.errors import (
     DiskFull,
     EndlessReply,
@@ -21,6 +20,8 @@ from exec_wrapper.adapters.errors import (
     RequestFailed,
     RequestTimeout,
     StartFailed,
+    UnreplicatedWrite,
+    UnseenMapping,
     WorkerCrashed,
     WorkNotFinished,
     WriteRefused,
@@ -36,7 +37,14 @@ from exec_wrapper.adapters.strays import Strays
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Description, live_directories
-from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, STARTING, UNSAVED_WORK, WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import (
+    BACKGROUND_SKIPPED,
+    STARTING,
+    UNREPLICATED_FILE,
+    UNSAVED_WORK,
+    WARM_UP_FAILED,
+    Notice,
+)
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
 from exec_wrapper.stores.files.mappings import is_mapping
@@ -53,6 +61,8 @@ _NOTICES_MAX = 64
 _ERROR_REPLIES = {
     UnsupportedChange: http.UNSUPPORTED,
     WriteRefused: http.UNSUPPORTED,
+    UnseenMapping: http.UNSUPPORTED,
+    UnreplicatedWrite: http.UNREPLICATED,
     DiskFull: http.DISK_FULL,
     WorkNotFinished: http.WORK_NOT_FINISHED,
     EndlessReply: http.ENDLESS_REPLY,
@@ -128,7 +138,6 @@ class Upkeep:
         self.service.shim.set_file_times = self._set_file_times
         self.service.shim.stamp_mapped_writes = self._stamp_mapped_writes
         self._send_notice: Callable[[Notice], bool] = lambda _notice: False
-        self.unreplicated = UnreplicatedFiles(description, self.service.container, self._notify_now)
 
     @property
     def are_caches_stale(self) -> bool:
@@ -150,7 +159,7 @@ class Upkeep:
 
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
-        with closing(self.service), closing(self.state), closing(self.exits), closing(self.unreplicated):
+        with closing(self.service), closing(self.state), closing(self.exits):
             self._forget_from(0)
             self.lanes.close()
             self.service.stop_application()
@@ -292,7 +301,6 @@ class Upkeep:
     def _undo_start(self) -> str:
         """Undo what the application has written while it started, outside any request. Return where it has written."""
         self._is_cold, places = True, ""
-        self.unreplicated.note_start()
         self.service.shim.take_stray_writer()
         temporary, undone = self.service.deleted_files(), {}
         try:
@@ -385,6 +393,8 @@ class Upkeep:
         """Stop whatever may still be working on a failed request, and undo its changes."""
         if isinstance(error, EndlessReply) and error.has_stopped and not self.discard():
             return http.ENDLESS_REPLY  # To the service, this was a client that read for a while and left.
+        if isinstance(error, UnreplicatedWrite):
+            self.notices.append(Notice(UNREPLICATED_FILE, error.path))
         self.are_caches_stale = True
         self._is_cold |= isinstance(error, WorkerCrashed)
         if not isinstance(error, (WorkerCrashed, UnsupportedChange)):

@@ -16,10 +16,13 @@ import re
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint16, c_uint32, c_uint64
 from pathlib import Path
+from typing import NamedTuple
+
+from exec_wrapper.errors import UsageError
 
 SOURCE = Path(__file__).with_name("shim.c")
 SUPERVISOR = "../supervisor/supervisor.c"
@@ -198,6 +201,16 @@ class _Page(ctypes.Structure):
         ("command_count", c_uint64),
         ("write_count", c_uint64),
         ("writes", c_uint8 * (_LOGGED_WRITE.size * LOGGED_WRITES_MAX)),
+        ("console_device", c_uint64),
+        ("console_inode", c_uint64),
+        ("excluded_paths", c_uint8 * 1536),
+        ("mapped_inodes", c_uint8 * 128),
+        ("has_mapped_inodes", c_uint8),
+        ("guards_files", c_uint8),
+        ("is_mapping_refused", c_uint8),
+        ("new_path_bytes", c_uint32),
+        ("refused_path", c_char * 256),
+        ("new_paths", c_uint8 * 3072),
         ("sql", SqlFields),
     )
 
@@ -205,6 +218,15 @@ class _Page(ctypes.Structure):
 _PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
 _ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
 _SLEEPS = slice(_Page.sleeps.offset, _Page.sleeps.offset + _Page.sleeps.size)
+_FILE_GUARD = slice(_Page.guards_files.offset, _Page.new_paths.offset + _Page.new_paths.size)
+
+
+class FileReport(NamedTuple):
+    """What a service has done outside the stores, with the paths as it sees them."""
+
+    new_paths: Sequence[str] = ()
+    refused_path: str = ""
+    is_mapping_refused: bool = False
 
 
 def compile_command(output: str, source: str = str(SOURCE)) -> list[str]:
@@ -422,6 +444,34 @@ class Shim:
     def park(self, programs: Sequence[tuple[int, int, bool]]) -> None:
         """Keep programs from running. Each has the `digest`, `mark` and `detaches` of a `Lasting`."""
         self._page.parked[: 3 * len(programs)] = [number for program in programs for number in program]
+
+    # ── files outside the stores; see agreed/unreplicated.c ──
+
+    def exclude_paths(self, patterns: Iterable[str]) -> None:
+        """Let requests write to these paths outside the stores, and to the console."""
+        packed = b"".join(os.fsencode(pattern) + b"!\0" for pattern in patterns)
+        if len(packed) >= _Page.excluded_paths.size:
+            raise UsageError(
+                "state_exclude has too many paths outside `state`; combine them with `*`, or name a parent"
+            )
+        ctypes.memmove(self._page.excluded_paths, packed, len(packed))
+        console = os.fstat(2)
+        self._page.console_device, self._page.console_inode = console.st_dev, console.st_ino
+
+    def guard_files(self, is_on: bool) -> None:
+        """Say whether requests are kept from changing the other paths, until `end_file_guard`."""
+        self._page.guards_files = is_on
+
+    def end_file_guard(self) -> FileReport:
+        """Return what has happened since `guard_files`."""
+        page = self._page
+        page.guards_files = False
+        if not (page.new_path_bytes or page.refused_path):
+            return FileReport()
+        new_paths = [os.fsdecode(path) for path in bytes(page.new_paths).split(b"\0") if path]
+        report = FileReport(new_paths, page.refused_path.decode(errors="replace"), bool(page.is_mapping_refused))
+        self._memory[_FILE_GUARD] = bytes(_FILE_GUARD.stop - _FILE_GUARD.start)
+        return report
 
     # ── what a request has done ──
 

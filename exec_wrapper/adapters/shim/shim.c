@@ -19,7 +19,6 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <link.h>
-#include <linux/aio_abi.h>
 #include <linux/futex.h>
 #include <netdb.h>
 #include <netinet/in.h>
@@ -69,11 +68,13 @@
 #include "agreed/streams.c"
 #include "agreed/files.c"
 #include "agreed/ticks.c"
+#include "agreed/unreplicated.c"
 #include "agreed/machine.c"
 #include "agreed/connections.c"
 #include "agreed/environment.c"
 #include "preload/paths.c"
 #include "preload/strays.c"
+#include "preload/guards.c"
 #include "preload/lanes.c"
 #include "preload/database_port.c"
 #include "preload/sql.c"

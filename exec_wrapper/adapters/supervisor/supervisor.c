@@ -70,6 +70,7 @@ static struct shared_page *page;
 #include "../shim/agreed/streams.c"
 #include "../shim/agreed/files.c"
 #include "../shim/agreed/ticks.c"
+#include "../shim/agreed/unreplicated.c"
 #include "../shim/agreed/machine.c"
 #include "../shim/agreed/connections.c"
 #include "../shim/agreed/environment.c"

@@ -228,8 +228,8 @@ CATALOG: Mapping[str, Mapping[str, Kind]] = {
         "update_not_applied": Kind("{domain} could not apply an agreed update or snapshot: {reason}",
             "A domain could not apply an agreed update or load a snapshot.", fields="domain reason",
             alarms=[Alarm("error")]),
-        "unreplicated_file": Kind("the service in {domain} wrote {path}, which is not in `state`; a recovery loses it",
-            "A request left a file in a container outside its stores.", fields="domain path",
+        "unreplicated_file": Kind("the service in {domain} writes {path}; add it to `state`, or exclude it",
+            "A request failed, because it wrote to a file outside the stores.", fields="domain path",
             alarms=[Alarm("warning")]),
         "store_filling": Kind(
             "the store has used {used_bytes} of its quota of {quota_bytes} bytes (spare service quota)",

@@ -18,7 +18,7 @@ from exec_wrapper.adapters.go.patching import is_patched
 from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, ignores_preloading
 from exec_wrapper.protocol.description import CONTAINER_ROOT, Description
 from exec_wrapper.stores.files.names import is_database
-from exec_wrapper.stores.files.selection import Selection
+from exec_wrapper.stores.files.selection import Exclusions, Selection
 from replica_manager.hypervisor.process_tree import read_children
 from replica_manager.services.rehearsal.diagnosis import Observation
 from replica_manager.services.rehearsal.places import inner
@@ -51,6 +51,9 @@ class Observer:
         ]
         directories += [directory.path for process in description.processes for directory in process.directories]
         self._ignored = tuple(directory.rstrip("/") + "/" for directory in directories)
+        self._excluded = Exclusions(
+            description.container.excluded if description.container else description.excluded_paths
+        )
         self._root = "" if description.container is None else CONTAINER_ROOT
         self._start_files = {path for path in start_files if not is_database(path)}
         self._main_pids = self._find_main_pids()
@@ -101,6 +104,8 @@ class Observer:
         return not self._main_pids <= former
 
     def _is_kept(self, path: str) -> bool:
+        if self._excluded.covers(os.fsencode(path.removeprefix(self._root + "/"))):
+            return False
         return path.startswith(f"{self._root}/") and os.path.isfile(f"{self._process}/root{path}")
 
     def _read_events(self) -> Iterator[tuple[int, str, int]]:

@@ -18,9 +18,15 @@ def written(directory: Path, pattern: str) -> Path:
     return directory / "service.toml"
 
 
-@pytest.mark.parametrize("pattern", ["/data", "/other/log", "/d*/log", "*.log", "/data/**/a", "/data/../a", "/data/a/"])
-def test_a_pattern_must_name_something_inside_a_state_directory(tmp_path: Path, pattern: str) -> None:
+@pytest.mark.parametrize("pattern", ["/data", "/d*/log", "*.log", "/data/**/a", "/data/../a", "/data/a/"])
+def test_a_pattern_must_be_inside_a_state_directory_or_apart_from_all(tmp_path: Path, pattern: str) -> None:
     assert [(one.severity, one.line) for one in check_description(written(tmp_path, pattern))] == [("error", 3)]
+
+
+def test_a_pattern_outside_the_stores_is_only_writable(tmp_path: Path) -> None:
+    description = compile_description(load_description(written(tmp_path, "/other/*.png")))
+    assert description.excluded_paths == ["/other/*.png"]
+    assert not any("exclude" in store.options for store in description.stores)
 
 
 def test_a_pattern_goes_to_its_own_store(tmp_path: Path) -> None:

@@ -86,6 +86,14 @@ struct shared_page {
     uint64_t write_count; /* see `begin_write`; a write's number selects its entry */
     struct logged_write { uint64_t device, inode, start, end, check; } writes[LOGGED_WRITES_MAX];
 
+    /* See unreplicated.c. The lists are like `stores`. The adapter clears the fields from `guards_files` on. */
+    uint64_t console_device, console_inode;
+    char excluded_paths[1536];
+    uint8_t mapped_inodes[128], has_mapped_inodes;
+    uint8_t guards_files, is_mapping_refused;
+    uint32_t new_path_bytes;
+    char refused_path[256], new_paths[3072];
+
     /* See sql.c. Only the page of lane 0 has the first two. */
     _Alignas(int64_t) uint32_t next_oid;
     uint8_t has_changed_catalog;

@@ -179,27 +179,41 @@ static long checked(long result) {
 
 #define CHECKED(name) OVERRIDE(name, checked)
 #define CHECKED_NAME(result) note_changed_name(checked(result))
-#define NAMING(name) OVERRIDE(name, CHECKED_NAME)
-NAMING(rmdir) NAMING(unlink) NAMING(unlinkat) NAMING(remove)
+#define REMOVED(call, directory, path) (refuses_change(directory, (char *)path, AT_SYMLINK_NOFOLLOW) ? READ_ONLY_FAILURE : CHECKED_NAME(call))
+#define REMOVED_A(call) REMOVED(call, AT_FDCWD, a)
+#define REMOVED_A_B(call) REMOVED(call, a, b)
+OVERRIDE(rmdir, CHECKED_NAME) OVERRIDE(unlink, REMOVED_A) OVERRIDE(remove, REMOVED_A) OVERRIDE(unlinkat, REMOVED_A_B)
 
-static long checked_new_name(long result, int directory, long path) {
-    if (result >= 0) note_new_name(directory, (const char *)path);
+static long checked_new_name(long result, int directory, long path, bool may_be_log) {
+    if (result >= 0) note_new_name(directory, (const char *)path, may_be_log);
     return CHECKED_NAME(result);
 }
 
 /* Each says which of the arguments of OVERRIDE are the new name. */
-#define NAME_IN_A(result) checked_new_name(result, AT_FDCWD, a)
-#define NAME_IN_B(result) checked_new_name(result, AT_FDCWD, b)
-#define NAME_IN_A_B(result) checked_new_name(result, a, b)
-#define NAME_IN_B_C(result) checked_new_name(result, b, c)
-#define NAME_IN_C_D(result) checked_new_name(result, c, d)
+#define NAME_IN_A(result) checked_new_name(result, AT_FDCWD, a, false)
+#define NAME_IN_B(result) checked_new_name(result, AT_FDCWD, b, false)
+#define NAME_IN_A_B(result) checked_new_name(result, a, b, false)
+#define NAME_IN_B_C(result) checked_new_name(result, b, c, false)
+#define NAME_IN_C_D(result) checked_new_name(result, c, d, false)
 OVERRIDE(mkdir, NAME_IN_A) OVERRIDE(mkdirat, NAME_IN_A_B) OVERRIDE(symlink, NAME_IN_B) OVERRIDE(symlinkat, NAME_IN_B_C)
-OVERRIDE(rename, NAME_IN_B) OVERRIDE(renameat, NAME_IN_C_D) OVERRIDE(renameat2, NAME_IN_C_D) OVERRIDE(linkat, NAME_IN_C_D)
+OVERRIDE(linkat, NAME_IN_C_D)
+
+#define RENAMED(call, from_directory, from, to_directory, to) ({ \
+    bool is_log = is_older_log(from_directory, (char *)from); \
+    refuses_rename(from_directory, (char *)from, to_directory, (char *)to) ? READ_ONLY_FAILURE \
+                                                                           : checked_new_name(call, to_directory, to, is_log); })
+#define RENAMED_A_B(call) RENAMED(call, AT_FDCWD, a, AT_FDCWD, b)
+#define RENAMED_A_TO_D(call) RENAMED(call, a, b, c, d)
+OVERRIDE(rename, RENAMED_A_B) OVERRIDE(renameat, RENAMED_A_TO_D) OVERRIDE(renameat2, RENAMED_A_TO_D)
+
 CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
 CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat) CHECKED(__xmknod) CHECKED(__xmknodat)
 CHECKED(futimes) CHECKED(lutimes) CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)
-CHECKED(__open_2) CHECKED(__open64_2) CHECKED(__openat_2) CHECKED(__openat64_2)
+
+#define OPENED_A(call) (refuses_open(AT_FDCWD, (char *)a, b) ? READ_ONLY_FAILURE : checked(call))
+#define OPENED_A_B(call) (refuses_open(a, (char *)b, c) ? READ_ONLY_FAILURE : checked(call))
+OVERRIDE(__open_2, OPENED_A) OVERRIDE(__open64_2, OPENED_A) OVERRIDE(__openat_2, OPENED_A_B) OVERRIDE(__openat64_2, OPENED_A_B)
 
 /* SQLite takes a write lock before it writes. */
 int fcntl(int fd, int command, ...) {
@@ -229,5 +243,5 @@ static int open_sqlite_for_reading(int directory, const char *path, int flags) {
  * a local repository. After this error, it copies or renames instead, except with --local. */
 int link(const char *from, const char *to) {
     if (in_application() && !strcmp(program_name, "git")) return errno = EXDEV, -1;
-    return checked_new_name(REAL(link)(from, to), AT_FDCWD, (long)to);
+    return checked_new_name(REAL(link)(from, to), AT_FDCWD, (long)to, false);
 }

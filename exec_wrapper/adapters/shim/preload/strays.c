@@ -43,7 +43,8 @@ static void note_write(int fd) {
     else if (process.number) page->writers[count(&page->writer_count) % MEMBERS_MAX] = REAL(getpid)();
 }
 
-static void note_new_name(int directory, const char *path) {
+static void note_new_name(int directory, const char *path, bool may_be_log) {
+    if (is_application()) note_new_file(directory, path, may_be_log);
     if (is_application() && !is_stray()) tick_for_name(directory, path);
 }
 

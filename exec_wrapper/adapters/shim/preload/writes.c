@@ -16,6 +16,7 @@ static void stamp(int fd) {
 
 /* The body of a function that changes the file `fd` if its result satisfies `changed`. */
 #define STAMPED(call, changed) { \
+    if (refuses_change(fd, "", 0)) return READ_ONLY_FAILURE; \
     note_write(fd); \
     ssize_t result = checked(call); \
     if (result changed) stamp(fd); \
@@ -31,18 +32,21 @@ static void stamp(int fd) {
 
 struct begun_write { bool is_logged, is_at_position; uint64_t number; off_t start; struct stat file; };
 
-static void begin_write(struct begun_write *begun, int fd, off_t at) {
+/* Returns false if the write is refused. */
+static bool begin_write(struct begun_write *begun, int fd, off_t at) {
     int saved = errno;
     struct stat *file = &begun->file;
     note_write(fd);
-    begun->is_logged = in_application() && !REAL(syscall)(SYS_fstat, fd, file) && S_ISREG(file->st_mode) &&
-                       file->st_size >= LOGGED_BYTES_MIN && is_stamped(file);
+    bool is_file = in_application() && !REAL(syscall)(SYS_fstat, fd, file) && S_ISREG(file->st_mode);
+    if (is_file && refuses_write(fd, file)) return false;
+    begun->is_logged = is_file && file->st_size >= LOGGED_BYTES_MIN && is_stamped(file);
     if (begun->is_logged) {
         begun->number = __atomic_fetch_add(&page->write_count, 1, __ATOMIC_SEQ_CST);
         begun->is_at_position = at == AT_POSITION;
         begun->start = begun->is_at_position ? lseek(fd, 0, SEEK_CUR) : at;
     }
     errno = saved;
+    return true;
 }
 
 /* Appended bytes need no range. Otherwise, another user of the descriptor may have moved its position. */
@@ -69,7 +73,7 @@ static void end_write(const struct begun_write *begun, int fd, off_t size) {
 /* Like STAMPED, for a function that returns how many bytes it has written at the offset `at`. */
 #define LOGGED(call, at) { \
     struct begun_write begun; \
-    begin_write(&begun, fd, at); \
+    if (!begin_write(&begun, fd, at)) return READ_ONLY_FAILURE; \
     ssize_t result = checked(call); \
     if (result > 0) end_write(&begun, fd, result); \
     return result; }
@@ -84,7 +88,7 @@ ssize_t pwritev2(int fd, const struct iovec *parts, int size, off_t at, int flag
 /* SQLite calls this in each checkpoint. Everything beyond `size` may change, since the file may grow again. */
 int ftruncate(int fd, off_t size) {
     struct begun_write begun;
-    begin_write(&begun, fd, size);
+    if (!begin_write(&begun, fd, size)) return READ_ONLY_FAILURE;
     int result = checked(REAL(ftruncate)(fd, size));
     if (!result) end_write(&begun, fd, INT64_MAX - size);
     return result;
@@ -96,11 +100,16 @@ ssize_t copy_file_range(int from, off64_t *from_at, int fd, off64_t *at, size_t 
 ssize_t splice(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
     STAMPED(REAL(splice)(from, from_at, fd, at, size, flags), > 0)
 int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), == 0)
-int posix_fallocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
+static int allocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
+int posix_fallocate(int fd, off_t at, off_t size) {
+    int error = allocate(fd, at, size);
+    return error < 0 ? errno : error;
+}
 ALIAS(pwrite64, pwrite) ALIAS(pwritev64, pwritev) ALIAS(sendfile64, sendfile) ALIAS(ftruncate64, ftruncate)
 ALIAS(fallocate64, fallocate) ALIAS(posix_fallocate64, posix_fallocate) ALIAS(pwritev64v2, pwritev2)
 
 int truncate(const char *path, off_t size) {
+    if (refuses_change(AT_FDCWD, path, 0)) return READ_ONLY_FAILURE;
     int result = checked(REAL(truncate)(path, size));
     if (!result && in_application() && REAL(utimensat)(AT_FDCWD, path, AGREED_TIMES, 0) && errno == EPERM)
         note_foreign_file(AT_FDCWD, path, 0);
@@ -108,26 +117,20 @@ int truncate(const char *path, off_t size) {
 }
 ALIAS(truncate64, truncate)
 
-static long noted_mapping(long result, int protection, int flags, int fd) {
-    if (result != -1 && flags & MAP_SHARED && !(flags & MAP_ANONYMOUS) && protection & PROT_WRITE && is_application()) {
-        char path[PATH_MAX];
-        note_mapping(path_of(fd, path) ? path : NULL);
-    }
-    return result;
-}
-
 /* A memory allocator calls this while it starts, when dlsym() must not call that allocator. */
 void *mmap(void *at, size_t size, int protection, int flags, int fd, off_t offset) {
-#ifdef __x86_64__
-    register long fourth __asm__("r10") = flags, fifth __asm__("r8") = fd, sixth __asm__("r9") = offset;
-    long result = SYS_mmap;
-    __asm__ volatile("syscall" : "+a"(result) : "D"(at), "S"(size), "d"((long)protection), "r"(fourth), "r"(fifth), "r"(sixth)
-                     : "rcx", "r11", "memory");
-    if (result < 0 && result > -4096) return errno = -result, MAP_FAILED;
-#else
-    long result = (long)REAL(mmap)(at, size, protection, flags, fd, offset);
-#endif
-    return (void *)noted_mapping(result, protection, flags, fd);
+    bool is_shared = flags & MAP_SHARED && !(flags & MAP_ANONYMOUS) && is_application(), writes = protection & PROT_WRITE;
+    if (is_shared && writes && refuses_change(fd, "", 0)) return errno = EACCES, MAP_FAILED;
+    long result = bare_call(SYS_mmap, (long)at, size, protection, flags, fd, offset);
+    if (result == -1 || !is_shared) return (void *)result;
+    note_shared_range(result, size);
+    if (writes) {
+        char path[PATH_MAX];
+        bool is_known = path_of(fd, path);
+        if (is_known) note_other_mapping(fd, path);
+        note_mapping(is_known ? path : NULL);
+    }
+    return (void *)result;
 }
 ALIAS(mmap64, mmap)
 
@@ -139,11 +142,12 @@ static bool is_missing(int directory, const char *path) {
 }
 
 static int open_stamped(int directory, const char *path, int flags, mode_t mode) {
+    if (refuses_open(directory, path, flags)) return READ_ONLY_FAILURE;
     bool changes = is_application() && (flags & O_TRUNC || (flags & O_CREAT && is_missing(directory, path)));
     int fd = REAL(openat)(directory, path, flags, mode);
     if (fd < 0 && errno == EROFS && is_restricted() && (flags & (O_ACCMODE | O_TRUNC)) == O_RDWR)
         fd = open_sqlite_for_reading(directory, path, flags);
-    if (changes && fd >= 0) stamp(fd), note_new_name(fd, "");
+    if (changes && fd >= 0) stamp(fd), note_new_name(fd, "", flags & O_APPEND);
     return checked(fd);
 }
 
@@ -162,14 +166,19 @@ ALIAS(open64, open) ALIAS(openat64, openat) ALIAS(creat64, creat)
 /* The C library's streams make their system calls without passing through the functions above. */
 static FILE *checked_stream(FILE *file) { return checked(file ? 0 : -1), file; }
 
-FILE *freopen(const char *path, const char *mode, FILE *file) { return checked_stream(REAL(freopen)(path, mode, file)); }
+FILE *freopen(const char *path, const char *mode, FILE *file) {
+    file = refuses_stream(path, mode) ? NULL : checked_stream(REAL(freopen)(path, mode, file));
+    if (file && path && mode[0] != 'r' && is_application()) note_new_file(fileno(file), "", mode[0] == 'a');
+    return file;
+}
 ALIAS(freopen64, freopen)
 
 FILE *fopen(const char *path, const char *mode) {
     if (!is_application() && !in_request()) return checked_stream(REAL(fopen)(path, mode));
+    if (refuses_stream(path, mode)) return NULL;
     bool changes = mode[0] == 'w' || (mode[0] == 'a' && is_missing(AT_FDCWD, path));
     FILE *file = checked_stream(REAL(fopen)(path, mode));
-    if (file && changes) stamp(fileno(file)), note_new_name(fileno(file), "");
+    if (file && changes) stamp(fileno(file)), note_new_name(fileno(file), "", mode[0] == 'a');
     if (!file || mode[0] != 'r' || !in_request() || !is_random_device(fileno(file))) return file;
     REAL(fclose)(file);
     return fopencookie(NULL, "r", (cookie_io_functions_t){.read = read_random_stream});
@@ -181,6 +190,7 @@ static bool was_written(FILE *file) { return file && is_application() && __fwrit
 
 int fflush(FILE *file) {
     bool changes = was_written(file);
+    if (changes && __fpending(file) && refuses_change(fileno(file), "", 0)) return __fpurge(file), READ_ONLY_FAILURE;
     int result = REAL(fflush)(file);
     if (changes) stamp(fileno(file));
     return result;

@@ -14,8 +14,8 @@ static const int direct_calls[] = {
     SYS_getdents64, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_sendfile, SYS_splice, SYS_copy_file_range,
     SYS_ftruncate, SYS_fallocate, SYS_truncate, SYS_creat, SYS_utimensat, SYS_futimesat, SYS_utimes, SYS_utime,
     SYS_getpid, SYS_getppid, SYS_kill, SYS_tgkill, SYS_pidfd_open, SYS_uname, SYS_sched_getaffinity, SYS_sysinfo,
-    SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind, SYS_io_setup, SYS_mkdir, SYS_mkdirat, SYS_rename,
-    SYS_renameat, SYS_renameat2, SYS_link, SYS_linkat, SYS_symlink, SYS_symlinkat};
+    SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind, SYS_mkdir, SYS_mkdirat, SYS_rename,
+    SYS_renameat, SYS_renameat2, SYS_link, SYS_linkat, SYS_symlink, SYS_symlinkat, SYS_unlink, SYS_unlinkat, SYS_mprotect};
 
 static bool is_direct(struct thread *one, const struct user_regs_struct *call) {
     return call->rip < LIBRARIES_START && program_of(caller = one)->kept;
@@ -83,6 +83,49 @@ static bool opening_changes(int directory, uint64_t path, int flags) {
     if (!(flags & O_CREAT) || flags & (O_TRUNC | O_EXCL)) return flags & CREATES;
     int file = open_path(directory, text_at(path), 0);
     return file < 0 || (close(file), false);
+}
+
+static bool is_guarded_caller(void) { return in_request(); }
+
+static bool find_status(int directory, const char *path, int flags, struct stat *status) {
+    if (!*path) return !stat(link_to(directory), status);
+    int file = open_path(directory, path, flags);
+    bool is_known = file >= 0 && !fstat(file, status);
+    return close(file), is_known;
+}
+
+static bool refuses_direct_rename(int from_directory, uint64_t from_address, int to_directory, uint64_t to_address) {
+    char from[PATH_MAX];
+    strcpy(from, text_at(from_address));
+    caller->renames_log = is_older_log(from_directory, from);
+    return refuses_rename(from_directory, from, to_directory, text_at(to_address));
+}
+
+/* See unreplicated.c. */
+static bool refuses_call(const struct user_regs_struct *call) {
+    if (!guards_files()) return false;
+    switch (call->orig_rax) {
+    case SYS_open: return refuses_open(AT_FDCWD, text_at(call->rdi), call->rsi);
+    case SYS_openat: return refuses_open(call->rdi, text_at(call->rsi), call->rdx);
+    case SYS_creat: case SYS_truncate: return refuses_change(AT_FDCWD, text_at(call->rdi), 0);
+    case SYS_unlink: return refuses_change(AT_FDCWD, text_at(call->rdi), AT_SYMLINK_NOFOLLOW);
+    case SYS_unlinkat: return refuses_change(call->rdi, text_at(call->rsi), AT_SYMLINK_NOFOLLOW);
+    case SYS_rename: return refuses_direct_rename(AT_FDCWD, call->rdi, AT_FDCWD, call->rsi);
+    case SYS_renameat: case SYS_renameat2: return refuses_direct_rename(call->rdi, call->rsi, call->rdx, call->r10);
+    case SYS_mmap: return call->rdx & PROT_WRITE && !(call->r10 & MAP_ANONYMOUS) && refuses_change(call->r8, "", 0);
+    }
+    return written_by(call) >= 0 && refuses_change(written_by(call), "", 0);
+}
+
+static bool refuses_direct_protection(const struct user_regs_struct *call) {
+    char maps[32];
+    sprintf(maps, "/proc/%d/maps", caller->id);
+    return call->rdx & PROT_WRITE && refuses_protection(open(maps, O_RDONLY | O_CLOEXEC), call->rdi, call->rsi);
+}
+
+static void note_new_name(int directory, const char *path, bool may_be_log) {
+    note_new_file(directory, path, may_be_log);
+    tick_for_name(directory, path);
 }
 
 static void amend_statx(struct statx *given, int directory, const char *path, int flags) {
@@ -203,6 +246,8 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     struct stat status;
     struct sockaddr_storage to = {0};
     struct program *program = program_of(caller);
+    if (refuses_call(call)) return answer(call, -EROFS);
+    if (call->orig_rax == SYS_mprotect && refuses_direct_protection(call)) return answer(call, -EACCES);
     int file = written_by(call);
     if (file >= 0) return !stat(link_to(file), &status) && S_ISREG(status.st_mode) ? AMENDED : PASSED;
     switch (call->orig_rax) {
@@ -215,7 +260,7 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     case SYS_open: return opening_changes(AT_FDCWD, call->rdi, call->rsi) ? AMENDED : PASSED;
     case SYS_openat: return opening_changes(call->rdi, call->rsi, call->rdx) ? AMENDED : PASSED;
     case SYS_mmap: return call->rdx & PROT_WRITE && !(call->r10 & MAP_ANONYMOUS) ? AMENDED : PASSED;
-    case SYS_io_setup: return answer(call, -ENOSYS); /* No store would notice its writes. */
+    case SYS_unlink: case SYS_unlinkat: case SYS_mprotect: return PASSED;
     case SYS_getdents64:
         if ((file = borrow(caller->process, call->rdi)) < 0) return answer(call, -errno);
         answer(call, list_directory(file, call->rdi, call->rsi, (uint32_t)call->rdx));
@@ -247,14 +292,18 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     if (written_by(call) >= 0 && (result || call->orig_rax == SYS_ftruncate || call->orig_rax == SYS_fallocate))
         stamp(written_by(call), "", 0, true);
     switch (call->orig_rax) {
-    case SYS_open: case SYS_openat: case SYS_creat: stamp(result, "", 0, true), tick_for_name(result, ""); break;
+    case SYS_open: stamp(result, "", 0, true), note_new_name(result, "", call->rsi & O_APPEND); break;
+    case SYS_openat: stamp(result, "", 0, true), note_new_name(result, "", call->rdx & O_APPEND); break;
+    case SYS_creat: stamp(result, "", 0, true), note_new_name(result, "", false); break;
     case SYS_mkdir: tick_for_name(AT_FDCWD, text_at(call->rdi)); break;
     case SYS_mkdirat: tick_for_name(call->rdi, text_at(call->rsi)); break;
-    case SYS_rename: case SYS_link: case SYS_symlink: tick_for_name(AT_FDCWD, text_at(call->rsi)); break;
-    case SYS_symlinkat: tick_for_name(call->rsi, text_at(call->rdx)); break;
-    case SYS_renameat: case SYS_renameat2: case SYS_linkat: tick_for_name(call->rdx, text_at(call->r10)); break;
+    case SYS_link: case SYS_symlink: note_new_name(AT_FDCWD, text_at(call->rsi), false); break;
+    case SYS_symlinkat: note_new_name(call->rsi, text_at(call->rdx), false); break;
+    case SYS_linkat: note_new_name(call->rdx, text_at(call->r10), false); break;
+    case SYS_rename: note_new_name(AT_FDCWD, text_at(call->rsi), caller->renames_log); break;
+    case SYS_renameat: case SYS_renameat2: note_new_name(call->rdx, text_at(call->r10), caller->renames_log); break;
     case SYS_mmap:
-        if (read_inner_link(link_to(call->r8), path)) note_mapping(path);
+        if (read_inner_link(link_to(call->r8), path)) note_other_mapping(call->r8, path), note_mapping(path);
         break;
     case SYS_truncate: stamp(AT_FDCWD, text_at(call->rdi), 0, true); break;
     case SYS_utime: case SYS_utimes: stamp(AT_FDCWD, text_at(call->rdi), 0, !call->rsi); break;

@@ -35,6 +35,7 @@ struct thread {
     int call_file, runs_file, stat_file;
     int given_signal;     /* the last that the adapter has sent to its process */
     struct program program; /* in the first thread of a process */
+    bool renames_log;       /* see `is_older_log` */
     bool is_amended;        /* its call has a result that `end_direct_call` must see */
     bool is_root;
     uint64_t user_generation; /* the request in which that was so */

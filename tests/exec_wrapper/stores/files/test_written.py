@@ -332,12 +332,11 @@ def test_each_other_way_of_writing_is_found_beside_a_logged_write(replicas: Repl
         replicas.replicate()
 
 
-@pytest.mark.parametrize("name", ["libaio", "splice_through_the_shim"])
-def test_the_shim_reports_a_write_to_an_open_file_that_the_kernel_may_not(replicas: Replicas, name: str) -> None:
+def test_the_shim_reports_a_write_to_an_open_file_that_the_kernel_may_not(replicas: Replicas) -> None:
     replicas.add_files()
     replicas.track(FILES[0])
     with replicas.request() as call:
-        call("run", name, FILES[0], 100_000, 100, 0)
+        call("run", "splice_through_the_shim", FILES[0], 100_000, 100, 0)
     replicas.replicate()
     assert (replicas.top / FILES[0]).stat().st_mtime == 1_700_000_000
 
