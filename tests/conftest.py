@@ -37,8 +37,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
-# The variables of libpq would lead the tests to another database than their own.
-for _name in [name for name in os.environ if name.startswith("PG")]:
+# The variables of libpq would lead the tests to another database than their own. Those of OpenBLAS would override the
+# processor model that the shim selects.
+for _name in [name for name in os.environ if name.startswith(("PG", "OPENBLAS_"))]:
     del os.environ[_name]
 
 
