@@ -5,7 +5,7 @@ Its record is a `Life`, as for any daemon. Every run changes the history, since 
 
 import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from http import HTTPStatus
 
 from exec_wrapper.adapters.daemons import rules
@@ -144,7 +144,10 @@ class KeptServer:
         if isinstance(wish, http.HttpRequest):
             self._request = wish
         if self._request is not None:
-            with suppress(Suspended):
+            with ExitStack() as guard, suppress(Suspended):
+                if not self._has_listened:  # What a start writes outside the stores, the next start writes again.
+                    self._await_start(steps)
+                    guard.enter_context(self._upkeep.service.unreplicated.guarded())
                 return self._serve(steps, self._request, body_bytes_max), steps.finish()
             return None, ending._replace(is_cut=True)
         if wish in _STOPS and not ending.has_exited:
@@ -161,8 +164,6 @@ class KeptServer:
         return rules.held(life, now_us) if wish == RESTART_JOB else life._replace(not_before_us=0)
 
     def _serve(self, steps: Steps, request: http.HttpRequest, body_bytes_max: int) -> http.HttpReply:
-        if not self._has_listened:
-            self._await_start(steps)
         steps.allow(self._upkeep.description.request_timeout_ms)
         self._connection = self._connection or ClientConnection(self._upkeep.description, request)
         reply = self._connection.read_reply(steps, body_bytes_max)
@@ -201,7 +202,7 @@ class KeptServer:
             nullcontext() if self._has_listened else service.starting(),
             server.keeping_sessions(),
             upkeep.exits.open_for(execution, server.calls),
-            upkeep.unreplicated.during_request(),
+            service.unreplicated.guarded(self._has_listened),
             service.shim.request(server.time_us, context.seed),
         ):
             yield steps

@@ -1,7 +1,9 @@
 """A kept server on two replicas, which must agree on everything. Source: docs/internals/rules/kept-servers.md."""
 
 import ast
+import os
 import sys
+import tempfile
 from dataclasses import replace
 
 import pytest
@@ -179,3 +181,12 @@ def test_an_abandoned_call_costs_no_memory(cell: DaemonCell) -> None:
     cell.now_us += 200_000_000
     assert [order(cell, RUN), order(cell, RUN)] == [503, 200]
     assert ask(cell, "notes") == ["before", "failed"]
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_write_outside_the_stores_fails_its_request(cell: DaemonCell, is_first: bool) -> None:
+    begin(cell)
+    assert is_first or ask(cell, "1")
+    with tempfile.TemporaryDirectory(prefix="spare-test-", dir="/var/lib") as directory:  # No place for scratch files.
+        reply = reply_to(cell, post(f"Path('{directory}', 'upload').write_text('data')"))
+        assert (b"unreplicated-write" in reply, os.listdir(directory)) == (True, [])
