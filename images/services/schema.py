@@ -557,8 +557,8 @@ class ServiceDescription(Struct, frozen=True):
 
     @property
     def has_daemons(self) -> bool:
-        """Whether the cell may have to run daemons."""
-        return bool(self.daemon or (self.container and self.container.daemons))
+        """Whether a gateway may have to run daemons. Those of a kept server run with it."""
+        return not self.is_kept and bool(self.daemon or (self.container and self.container.daemons))
 
     @property
     def has_rules(self) -> bool:

@@ -81,7 +81,7 @@ _NOT_WITH_SERVE: Final = (
     *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
     *("fixed_addresses", "agreed_monotonic_clock", "stray_changes", "settle_s", "server"),
 )
-_NOT_WITH_KEPT: Final = ("daemon", "reads", "restart_after", "settle_s")
+_NOT_WITH_KEPT: Final = ("reads", "restart_after", "settle_s")
 _WITH_NFS: Final = ("name", "summary", "release", "memory_mib", "disk_mib", "secrets", "nfs")
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)

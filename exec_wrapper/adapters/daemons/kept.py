@@ -5,24 +5,20 @@ begin a change of a store. A run that has used its *budget* of points is *cut*, 
 which a worker asks for its next job. See docs/internals/rules/daemons.md, Z3 and Z4.
 """
 
-import ctypes
-import os
 import re
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
+from exec_wrapper.adapters.daemons.group import Group, signal_first_thread
 from exec_wrapper.adapters.errors import JobFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.calls import OpenCall
 from exec_wrapper.adapters.supervisor import BEFORE_POLL, ENDED, IDLE, NEVER, SECOND_NS, Report, Supervisor, path_beside
-from exec_wrapper.protocol.description import Process
 from exec_wrapper.protocol.outside_messages import Answer
 from exec_wrapper.stores.files.mappings import mapped_paths
 from exec_wrapper.stores.files.selection import selections
@@ -37,13 +33,12 @@ _AHEAD_US_MAX = 3600 * 1_000_000
 """A daemon that is further ahead of the agreed time sees its clock set back."""
 _IDS_APART = 100
 """The distance between the first process ids of two daemons."""
-_SYS_TGKILL = 234
 _DATABASE_PAUSE_S = 0.001
 _LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
 _SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
 
 Spawn = Callable[[int, Supervisor], "Iterator[subprocess.Popen[bytes]]"]
-"""Starts the processes, given their tag. The life ends with the first. Only a kept server has more, such as nginx."""
+"""Starts the children of a `Group`, given its tag."""
 
 
 class Ending(NamedTuple):
@@ -61,29 +56,24 @@ class Ending(NamedTuple):
 class KeptDaemon:
     """A daemon that is frozen except in `run`."""
 
-    def __init__(
-        self, upkeep: Upkeep, number: int, spawn: Spawn, spec: Process, detaches: bool, time_us: int, budget: int
-    ) -> None:
-        """Start the first process, which is held before its first instruction. Raises `StartFailed`."""
+    def __init__(self, upkeep: Upkeep, number: int, group: Group, spawn: Spawn, time_us: int, budget: int) -> None:
+        """Start the group with which the life ends. Raises `JobFailed`."""
         self._upkeep, self._shim, self._number = upkeep, upkeep.service.shim, number
-        self._stop_signal, self._grace_s, self._detaches = signal.Signals[spec.stop_signal], spec.stop_grace_s, detaches
         stores = upkeep.state.stores.values()
         self._databases = [store for store in stores if isinstance(store, SessionStore)]
         self._redis = next((store for store in stores if isinstance(store, RedisStore)), None)
         if self._redis:
             self._redis.forget_scripts(number)
-        self._tag = process_table.new_tag()
         root = upkeep.description.container.root if upkeep.description.container else ""
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
         self._supervisor = Supervisor(program, self._shim.daemon_clocks, True, _IDS_APART * (number - 1), paths)
-        self._children: list[subprocess.Popen[bytes]] = []
+        self._groups: list[Group] = []
         try:
-            self._children += spawn(self._tag, self._supervisor)
+            self._main = self.add(group, spawn)
         except BaseException:
             self._end_processes()
             raise
-        self._child = self._children[0]
         self.time_us, self.budget = time_us, budget
         self.history = ""
         """See `Life.history`."""
@@ -102,11 +92,25 @@ class KeptDaemon:
         self.signal_us: int | None = None
         """Its time when it got the stop signal."""
         self._killed_at_ns = NEVER
-        self._signalled: set[int] = set()
+
+    def add(self, group: Group, spawn: Spawn) -> Group:
+        """Start processes, which are held before their first instruction. Raises `JobFailed`."""
+        self._groups.append(group)
+        group.children += spawn(group.tag, self._supervisor)
+        return group
+
+    def remove(self, group: Group) -> int:
+        """Kill the processes of a group other than the first. Return `Report.failed_status` from before that."""
+        failed_status = self._supervisor.take_failed_status()
+        self._groups.remove(group)
+        group.kill()
+        self._supervisor.take_failed_status()
+        return failed_status
 
     def open_paths(self) -> list[str]:
         """Return the files and directories that it has open, or has mapped for writing."""
-        found = ({**process_table.open_paths(pid), **mapped_paths(pid)} for pid in process_table.tagged(self._tag))
+        process_ids = (pid for group in self._groups for pid in process_table.tagged(group.tag))
+        found = ({**process_table.open_paths(pid), **mapped_paths(pid)} for pid in process_ids)
         return [path for paths in found for path in paths.values()]
 
     def kill(self) -> None:
@@ -116,11 +120,11 @@ class KeptDaemon:
         self._end_processes()
 
     def _end_processes(self) -> None:
-        process_table.send_signal([child.pid for child in self._children if child.returncode is None], signal.SIGKILL)
+        for group in self._groups:
+            group.kill_children()
         self._supervisor.close()
-        for child in self._children:
-            child.wait()
-        process_table.kill_all(process_table.tagged(self._tag))
+        for group in self._groups:
+            group.kill()
         self._upkeep.notifications.forget_daemon(self._number)
 
     def run(
@@ -145,8 +149,8 @@ class KeptDaemon:
             self._shim.name_daemon(self._number, holds_pops=stops and self.signal_us is None)
             supervisor.halt()
             self._redis.wake()
-        while self.signals and self._child.returncode is None:
-            _signal_first_thread(self._child.pid, self.signals.pop())
+        while self.signals and self._main.first.returncode is None:
+            signal_first_thread(self._main.first.pid, self.signals.pop())
         while True:
             if self.signal_us is None and supervisor.now_ns > end_ns + _AHEAD_NS:
                 limit = last_limit = self._point_count - 1  # It is too far ahead, so cut the run at once.
@@ -179,7 +183,8 @@ class KeptDaemon:
                 self.time_us = self._shim.time_us
                 return Ending(False, is_cut, max(report.due_ns - supervisor.now_ns, 0) // 1000)
             # Send the stop signal, and continue with a new budget until it exits or its grace period ends.
-            self.signal_us, self._killed_at_ns = self._shim.time_us, supervisor.now_ns + self._grace_s * SECOND_NS
+            self.signal_us = self._shim.time_us
+            self._killed_at_ns = supervisor.now_ns + self._main.grace_s * SECOND_NS
             self._signal()
             is_cut = False
             limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
@@ -197,7 +202,7 @@ class KeptDaemon:
     @property
     def has_exited(self) -> bool:
         """Whether its first process has ended."""
-        return self._child.poll() is not None
+        return self._main.first.poll() is not None
 
     def leap(self, time_us: int) -> None:
         """Move its clock forward. The timers that are due by then fire in its next step."""
@@ -223,7 +228,7 @@ class KeptDaemon:
     @property
     def programs(self) -> list[str]:
         """The names of its processes."""
-        return [info.name for info in process_table.inspect_all(process_table.tagged(self._tag)).values()]
+        return [name for group in self._groups for name in group.programs]
 
     def follow_clock(self, now_us: int) -> None:
         """Before a run, set the daemon's clock back if an operator has set the agreed time far back."""
@@ -261,7 +266,9 @@ class KeptDaemon:
     def may_pause(self) -> bool:
         """Return whether other requests can use the stores now."""
         if self._paused_at != self._point_count:
-            if any(store.has_open_transaction() for store in self._databases) or _holds_sqlite_lock(self._tag):
+            if any(store.has_open_transaction() for store in self._databases):
+                return False
+            if any(_holds_sqlite_lock(group.tag) for group in self._groups):
                 return False
             self._paused_at = self._point_count
         return True
@@ -278,45 +285,19 @@ class KeptDaemon:
         self._upkeep.exits.answer(self.calls.pop(0), answer)
 
     def _signal(self) -> bool:
-        """Send the stop signal to each process that has no parent in the daemon, and return whether one was new.
-
-        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee.
-        """
-        found = process_table.inspect_all(process_table.tagged(self._tag))
-        working = {pid for pid in found if pid == self._child.pid or found[pid].name not in IDLE_PROGRAMS}
-        tops = sorted(pid for pid in working - self._signalled if found[pid].parent not in found)
-        for pid in tops:
-            runs_crontabs = is_cron([found[pid].name])
-            self._signalled.update([pid], process_table.descendants(pid) if runs_crontabs else ())
-            _signal_first_thread(pid, signal.SIGTERM if runs_crontabs else self._stop_signal)
-        return bool(tops)
+        """Send the stop signal to all groups, and return whether a process was new."""
+        return True in [group.signal_stop() for group in self._groups]
 
     def _end_of_life(self, report: Report) -> str | None:
-        """Return None while the life goes on, and otherwise `Ending.failure`. It ends with its first process."""
-        is_stopping, is_late = self.signal_us is not None, self._supervisor.now_ns >= self._killed_at_ns
-        status = self._child.wait() if report.state == ENDED else self._child.poll() if report.state == IDLE else None
-        is_working = report.state != ENDED and (status is None or not IDLE_PROGRAMS.issuperset(self.programs))
-        if is_working and is_late:
-            return f"it has not exited within stop_grace_s, {self._grace_s} s, after its stop signal"
-        if is_working and (status is None or is_stopping or (self._detaches and not status)):
-            return None
-        status = report.failed_status if is_stopping and report.failed_status else status
-        signals = (self._stop_signal, signal.SIGTERM) if is_stopping else ()
-        # Dying of the stop signal is no failure. A shell reports that as 128 plus the signal's number.
-        if status not in (0, *(-number for number in signals), *(128 + number for number in signals)):
-            return f"it has exited with status {status}"
-        return "it has exited and left processes behind; it must stay in the foreground" if is_working else ""
-
-
-def _signal_first_thread(process_id: int, number: int) -> None:
-    """Signal a process's main thread, as Linux prefers. While that waits for its turn, kill(2) would pick another."""
-    with suppress(FileNotFoundError, ProcessLookupError):
-        status = Path(f"/proc/{process_id}/status").read_text(errors="replace")
-        blocked = int(status.partition("\nSigBlk:")[2].split()[0], 16)
-        if blocked >> (number - 1) & 1 or "\nState:\tZ" in status:
-            os.kill(process_id, number)
-        else:
-            ctypes.CDLL(None).syscall(_SYS_TGKILL, process_id, process_id, int(number))
+        """Return None while the life goes on, and otherwise `Ending.failure`."""
+        first = self._main.first
+        is_stopping = self.signal_us is not None
+        status = first.wait() if report.state == ENDED else first.poll() if report.state == IDLE else None
+        awaited = self._groups if is_stopping else [self._main]
+        is_working = report.state != ENDED and (status is None or any(group.is_working for group in awaited))
+        if is_stopping and report.failed_status:
+            status = report.failed_status
+        return self._main.failure(status, is_working, is_stopping, self._supervisor.now_ns >= self._killed_at_ns)
 
 
 def _holds_sqlite_lock(tag: int) -> bool:

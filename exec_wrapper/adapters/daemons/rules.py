@@ -30,6 +30,7 @@ WAIT_MS_MIN, WAIT_MS_MAX = 250, 1000
 POINTS_FIRST, POINTS_MAX = 256, 4096
 _CRON_DELAY_US = 5 * SECOND_US // 2
 """Debian's cron wakes between 1 and 2 seconds after the full minute."""
+_CRON_STOP_US_MAX = 40 * SECOND_US
 _QUICK_US, _SLOW_US = SECOND_US // 2, 2 * SECOND_US
 
 
@@ -158,6 +159,11 @@ def last_time_us(life: Life, now_us: int) -> int:
     """Return the time that a run must reach. cron stops only after it has begun the jobs of its minute (Z9)."""
     begun_us = now_us - now_us % (60 * SECOND_US) + _CRON_DELAY_US
     return max(now_us, begun_us) if life.is_cron and life.is_stopping else now_us
+
+
+def may_stop_cron(now_us: int) -> bool:
+    """Return whether cron has begun the jobs of its minute, and a kept server can stop before the next one (J8)."""
+    return _CRON_DELAY_US <= now_us % (60 * SECOND_US) < _CRON_STOP_US_MAX
 
 
 def may_walk(own_us: int, now_us: int, has_state_changed: bool) -> bool:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from exec_wrapper.adapters.container.server import Launch
 from exec_wrapper.adapters.daemons import parking, rules
+from exec_wrapper.adapters.daemons.group import Group
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.daemons.rules import Life, Step
 from exec_wrapper.adapters.errors import JobFailed, RequestFailed, RequestTimeout, StartFailed
@@ -57,7 +58,9 @@ class Daemons:
         self._upkeep, self._keeper, self._service = upkeep, keeper, upkeep.service
         description, container = upkeep.description, upkeep.description.container
         lasting = container.lasting if container and container.runs_daemons and not description.keeps_server else []
-        specs: list[tuple[Process, int | None]] = [(spec, None) for spec in description.daemons]
+        specs: list[tuple[Process, int | None]] = []
+        if not description.keeps_server:
+            specs += [(spec, None) for spec in description.daemons]
         for index, daemon in enumerate(lasting):
             assert container is not None
             parking.make_entry_file(description, index)
@@ -75,6 +78,8 @@ class Daemons:
             grace_s = container.stop_grace_s if container else first.stop_grace_s
             self._known[SERVER] = _Known(len(specs) + 1, replace(first, stop_grace_s=grace_s), None)
         self._kept: dict[str, KeptDaemon] = {}
+        self.companion_lives: dict[str, Life] = {}
+        """Those of the daemons beside a kept server, which have no records."""
         self._own_leftovers: dict[str, list[str]] = {}  # The pid files and sockets to remove when a daemon is killed.
         self._changes: deque[int] = deque(maxlen=_CHANGES_MAX)
         """The sequence numbers of the last updates."""
@@ -154,7 +159,8 @@ class Daemons:
         """Return the condition about failing daemons, if it has changed."""
         if self._alarm_version == self._keeper.store.version and not repeats:
             return []
-        texts = filter(None, (rules.alarm_of(name, self.life(name)) for name in self._known))
+        lives = {name: self.life(name) for name in self._known} | self.companion_lives
+        texts = filter(None, (rules.alarm_of(name, life) for name, life in lives.items()))
         earlier, self._alarm, self._alarm_version = self._alarm, "; ".join(texts), self._keeper.store.version
         return [Notice(DAEMON_FAILING, self._alarm)] if self._alarm != ("" if repeats else earlier) else []
 
@@ -300,19 +306,26 @@ class Daemons:
             if launch is not None:
                 yield launcher.repeat(spec, launch, tag, supervisor)
                 return
-            for one in self._application if name == SERVER else [spec]:
-                if name == SERVER:
-                    ServiceProcess(one, launcher).prepare()
-                yield launcher.spawn(one, one.command, True, tag, supervisor=supervisor)
+            yield from self.spawn(self._application if name == SERVER else [spec], tag, supervisor)
 
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         detaches = bool(container and index is not None and container.spec.lasting[index].detaches)
         budget = rules.first_budget(life)
         try:
-            self._kept[name] = KeptDaemon(self._upkeep, number, spawn, spec, detaches, time_us, budget)
+            self._kept[name] = KeptDaemon(self._upkeep, number, Group(spec, detaches), spawn, time_us, budget)
         except StartFailed as error:
             raise JobFailed(str(error)) from error
         return self._kept[name]
+
+    def spawn(self, specs: list[Process], tag: int, supervisor: Supervisor) -> "Iterator[subprocess.Popen[bytes]]":
+        """Start processes of the description under a supervisor. Raises `JobFailed`."""
+        launcher = self._service.launcher
+        try:
+            for spec in specs:
+                ServiceProcess(spec, launcher).prepare()
+                yield launcher.spawn(spec, spec.command, True, tag, supervisor=supervisor)
+        except StartFailed as error:
+            raise JobFailed(str(error)) from error
 
     def _await_launch(self, index: int) -> Launch:
         """Wait until the container has tried to start the daemon, which may be a while after its server."""

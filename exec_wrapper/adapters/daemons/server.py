@@ -9,8 +9,10 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from http import HTTPStatus
 
 from exec_wrapper.adapters.daemons import rules
+from exec_wrapper.adapters.daemons.companions import Companions
 from exec_wrapper.adapters.daemons.connection import ClientConnection
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
+from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
 from exec_wrapper.adapters.daemons.runs import Daemons
 from exec_wrapper.adapters.daemons.steps import Steps, Suspended
@@ -28,12 +30,14 @@ from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
+from exec_wrapper.service_adapter import RequestContext
 
 Wish = http.HttpRequest | str
 """A request for the server, the argument of the job `SERVER`, `RESTART_JOB`, or `ANSWER`."""
 ANSWER = "answer"
 """The wish of a gateway that brings the answer to a call."""
 _STOPS = (RESTART, RESTART_JOB)
+_TICKS = (RUN, RESUME)
 _DONE, _HAS_MORE, _HAS_FAILED = (
     http.HttpReply(*status, [], []) for status in ((200, b"OK"), (202, b"Accepted"), (409, b"Conflict"))
 )
@@ -53,6 +57,9 @@ class KeptServer:
         self._due_us = 0
         """When it has work to do, even if nothing else happens."""
         self._has_listened = False
+        self._companions: Companions
+        self._had_cron = False
+        """Whether it ran cron when it was last stopped."""
         self._parked = ""
         """The id under which the ledger has parked its first open call."""
         self._request: http.HttpRequest | None = None
@@ -80,7 +87,7 @@ class KeptServer:
             return None if is_awaited else self._ledger.fail(execution, INTERRUPTED)
         if life.history:
             has_work = now_us >= self._due_us or self._daemons.has_missed_change(SERVER)
-            if wish in (RUN, RESUME) and not has_work and is_parked == bool(self._parked):
+            if wish in _TICKS and not has_work and is_parked == bool(self._parked):
                 return Verdict(_DONE, {})
             return Verdict(_HAS_MORE, {}) if wish in _STOPS and is_parked else None
         if wish == RESTART_JOB:
@@ -103,29 +110,46 @@ class KeptServer:
         context, life = execution.ordered, self._daemons.life(SERVER)
         now_us, is_new = context.timestamp_us, not life.history or self._lacks_server()
         if is_new:
-            self.close_client()
-            life, self._has_listened, self._parked = rules.begun(life, now_us), False, ""
-            self._daemons.start(SERVER, life, context).time_us = max(now_us, life.reached_us)
+            life = self._begin(life, context)
         server = self._daemons.kept(SERVER)
         walks = is_new or rules.may_walk(server.time_us, now_us, self._daemons.has_missed_change(SERVER))
         server.follow_clock(now_us)
         server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
         server.sequence = context.sequence
-        with self._stepping(server, execution) as steps:
+        starts_daemons = self._has_listened and wish in _TICKS and bool(self._companions.startable())
+        with self._stepping(server, execution, is_guarded=self._has_listened and not starts_daemons) as steps:
             has_answer = self._pass_answer(server, execution)
             leap_us = now_us if has_answer else 0 if walks else now_us - rules.LAG_US
-            reply, ending = self._carry_out(wish, steps, steps.catch_up(leap_us, now_us), body_bytes_max)
+            if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
+                self._companions.start()
+            ending = steps.finish() if starts_daemons else steps.catch_up(leap_us, now_us)
+            reply, ending = self._carry_out(wish, steps, ending, body_bytes_max)
             while server.calls and not ending.has_exited and not self._keeper.fits_call(server.calls[0].call):
                 server.refuse_calls("the call is too large to be stored")
                 reply, ending = self._carry_out(ANSWER, steps, steps.finish(), body_bytes_max, reply)
+            if not ending.has_exited:
+                self._companions.reap()
         server.history, server.cut_us = new_id(context, 0), now_us if ending.is_cut else None
         self._due_us = 0 if ending.is_cut else server.time_us + ending.due_us
+        if self._has_listened:
+            self._due_us = min(self._due_us, self._companions.due_us)
         life = rules.recovered(life, now_us)._replace(history=server.history, reached_us=server.time_us)
         call = None if ending.has_exited else next(((one.call, one.rule) for one in server.calls), None)
         if ending.has_exited:
             life = self._after_exit(life, wish, now_us, ending.failure)
         verdict, self._parked = self._ledger.end_server_run(execution, reply, call, self._parked)
         return verdict._replace(writes={**verdict.writes, rules.key_of(SERVER): m.pack(life)})
+
+    def _begin(self, life: Life, context: RequestContext) -> Life:
+        """Start the server. If the last life had cron, the daemons start with it, and the clock catches up (J8)."""
+        self.close_client()
+        self._has_listened, self._had_cron, self._parked = False, False, ""
+        server = self._daemons.start(SERVER, life, context)
+        server.time_us = max(server.time_us, life.reached_us)
+        self._companions = Companions(self._upkeep.description.daemons, self._daemons, server)
+        if life.is_cron:
+            self._companions.start()
+        return rules.begun(life, context.timestamp_us)
 
     def _pass_answer(self, server: KeptDaemon, execution: Execution) -> bool:
         """Answer the parked call, if this run brings its answer or the ledger has given it up."""
@@ -151,13 +175,32 @@ class KeptServer:
                 return self._serve(steps, self._request, body_bytes_max), steps.finish()
             return None, ending._replace(is_cut=True)
         if wish in _STOPS and not ending.has_exited:
-            ending = steps.stop(ending)
-            return _HAS_FAILED if ending.failure else _DONE, ending
+            return self._stop(steps)
+        if not (self._has_listened or ending.has_exited or ending.is_cut) and self._is_listening():
+            with suppress(Suspended):
+                self._await_start(steps)
+            ending = steps.finish()
         return reply or (_HAS_MORE if ending.is_cut else _DONE), ending
+
+    def _stop(self, steps: Steps) -> tuple[http.HttpReply, Ending]:
+        """Stop the daemons, which may take further runs, and then the server (J8)."""
+        server, companions = self._daemons.kept(SERVER), self._companions
+        has_cron = is_cron(server.programs)
+        if has_cron and not rules.may_stop_cron(server.time_us):
+            return _HAS_MORE, steps.finish()
+        companions.signal_stop()
+        ending = steps.finish()
+        companions.reap()
+        if not ending.has_exited and (companions.are_stopping or server.calls):
+            return _HAS_MORE, ending
+        self._had_cron = has_cron
+        ending = steps.stop(ending)
+        return _HAS_FAILED if ending.failure or companions.has_failed else _DONE, ending
 
     def _after_exit(self, life: Life, wish: Wish, now_us: int, failure: str) -> Life:
         """The server's last writes stay, as on an ordinary machine."""
         self._daemons.kill(SERVER)
+        life = life._replace(is_cron=self._had_cron)
         if wish not in _STOPS:
             return self._daemons.ended(SERVER, life, now_us, failure or "it has exited")
         life = self._daemons.ended(SERVER, life._replace(is_stopping=True), now_us, failure)
@@ -176,6 +219,9 @@ class KeptServer:
             self._connection.close()
         self._request = self._connection = None
 
+    def _is_listening(self) -> bool:
+        return all(accepts_connections(spec.ready_address) for spec in self._processes if spec.ready_address)
+
     def _await_start(self, steps: Steps) -> None:
         """Wait until every process listens. A container's web server may listen before the application behind it."""
         description = self._upkeep.description
@@ -193,7 +239,7 @@ class KeptServer:
         self._has_listened = True
 
     @contextmanager
-    def _stepping(self, server: KeptDaemon, execution: Execution) -> Iterator[Steps]:
+    def _stepping(self, server: KeptDaemon, execution: Execution, is_guarded: bool) -> Iterator[Steps]:
         upkeep, context = self._upkeep, execution.ordered
         service, steps = upkeep.service, Steps(server, DiskGuard(upkeep.description))
         steps.allow(upkeep.description.request_timeout_ms if self._has_listened else self._start_ms)
@@ -202,7 +248,7 @@ class KeptServer:
             nullcontext() if self._has_listened else service.starting(),
             server.keeping_sessions(),
             upkeep.exits.open_for(execution, server.calls),
-            service.unreplicated.guarded(self._has_listened),
+            service.unreplicated.guarded(is_guarded),
             service.shim.request(server.time_us, context.seed),
         ):
             yield steps

@@ -35,9 +35,20 @@ class Steps:
         if time.monotonic() > self._deadline_s:
             raise RequestTimeout("the server has not become idle in time")
 
+    def _run(self, leap_us: int, last_us: int, stops: bool = False) -> Ending:
+        """A wait in a transaction, or after the stop signal, moves the clock beyond `last_us`. Really wait as long."""
+        planned_us = max(last_us, self._server.time_us)
+        ending = self._server.run(leap_us, last_us, stops, self._check, lambda: None)
+        self._sleep(max(self._server.time_us - planned_us, 0))
+        return ending
+
+    def _sleep(self, length_us: int) -> None:
+        time.sleep(length_us / 1e6)
+        self._deadline_s += length_us / 1e6
+
     def catch_up(self, leap_us: int, now_us: int) -> Ending:
         """Fire the timers that are due. Even if that ends early, a request must see the agreed time."""
-        ending = self._server.run(leap_us, now_us, False, self._check, lambda: None)
+        ending = self._run(leap_us, now_us)
         if not ending.has_exited and self._server.time_us < now_us:
             self._server.leap(now_us)
         return ending
@@ -74,13 +85,12 @@ class Steps:
 
     def pause(self, length_us: int) -> Ending:
         """Let this much time pass."""
-        time.sleep(length_us / 1e6)
-        self._deadline_s += length_us / 1e6
+        self._sleep(length_us)
         return self.catch_up(0, self._server.time_us + length_us)
 
     def finish(self) -> Ending:
         """Let the server see that a connection is closed, and end any transaction."""
-        return self._server.run(0, self._server.time_us, False, self._check, lambda: None)
+        return self._run(0, self._server.time_us)
 
     def stop(self, ending: Ending) -> Ending:
         """Let its next timers fire, since many servers save from those and not at a signal. Then stop it (J3)."""
@@ -88,9 +98,7 @@ class Steps:
         while not ending.has_exited and self._server.time_us + ending.due_us < end_us:
             self._server.refuse_calls("the server was stopping")
             ending = self.pause(max(ending.due_us, _DRAIN_STEP_US))
-        began_us = self._server.time_us
         while not ending.has_exited:
             self._server.refuse_calls("the server was stopping")
-            ending = self._server.run(0, self._server.time_us, True, self._check, lambda: None)
-        time.sleep((self._server.time_us - began_us) / 1e6)
+            ending = self._run(0, self._server.time_us, stops=True)
         return ending

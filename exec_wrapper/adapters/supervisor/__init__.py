@@ -29,7 +29,7 @@ START_NS = 1000 * SECOND_NS
 IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c."""
 
-_ATTACH, _WATCH, _PACE, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS = range(7)
+_ATTACH, _WATCH, _PACE, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS, _TAKE_FAILURE = range(8)
 _COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("7q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
@@ -170,6 +170,11 @@ class Supervisor:
         """Stop the clock. Return when the next wait of a process expires, or by default that of any."""
         self._send(_HALT, self.now_ns, process_id)
         return self._receive(lambda: None).due_ns
+
+    def take_failed_status(self) -> int:
+        """Return `Report.failed_status`, and reset it."""
+        self._send(_TAKE_FAILURE, 0)
+        return self._receive(lambda: None).failed_status
 
     # ── inotify; see parts/watches.c ──
 

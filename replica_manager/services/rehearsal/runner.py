@@ -29,6 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from http import HTTPStatus
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -110,6 +111,8 @@ _ALL_EXPIRED_US: Final = 2 * 3600 * 1_000_000
 """Later than the deadline of any call."""
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 _TIMER_STEPS_S = (1, 5, 60, 3600, 86400)
+_STOP_STEPS_MAX = 600
+_RUN_SERVER = OperatorRequest(JOB, SERVER, [RUN]).encode()
 _RESTART_SERVER = OperatorRequest(JOB, SERVER, [RESTART]).encode()
 
 
@@ -194,6 +197,7 @@ class Rehearsal:
         self._is_listening = False
         self._daemons = DaemonRuns(self._poll, self._run_daemon, self._pass_time)
         self._life = 0
+        self._is_server_stopping = False
         self._lives: dict[int, int] = {}
         """For each request that needs a daemon's memory, and for each start, the number of that start."""
         self._starts: dict[str, int] = {}
@@ -254,6 +258,8 @@ class Rehearsal:
             if any(start < self._transcript.snapshot_cursors[-1] for start in self._starts.values()):
                 self._daemons.stop()  # An instance that loads the snapshot can only repeat a new life.
             self._daemons.run()
+        if self.description.keeps_server and self.description.daemons:
+            self._serve("the daemons", _RUN_SERVER)
         return reply
 
     @contextmanager
@@ -310,7 +316,8 @@ class Rehearsal:
     @property
     def _has_daemons(self) -> bool:
         container = self.description.container
-        return bool(self.description.daemons or (container and container.runs_daemons and container.lasting))
+        has_any = bool(self.description.daemons or (container and container.runs_daemons and container.lasting))
+        return has_any and not self.description.keeps_server
 
     def _poll(self) -> list[tuple[str, str]]:
         return self._gateway.poll(self._order_next)
@@ -342,7 +349,7 @@ class Rehearsal:
         """Execute a request on the warm and any live instance, add it to the transcript, and return the reply."""
         covered_count = max(self._transcript.snapshot_cursors[-1] - 1, 1)
         is_snapshot_due = self._transcript.cursor - 1 >= _SNAPSHOT_FACTOR * covered_count
-        if is_snapshot_due and payload != _RESTART_SERVER:
+        if is_snapshot_due and not self._is_server_stopping:
             self._stop_kept_server()  # An instance that loads the snapshot can only repeat a new life.
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
         request = Request(payload, self._timestamp_us, self._seed)
@@ -367,9 +374,15 @@ class Rehearsal:
 
     def _stop_kept_server(self) -> None:
         """If a kept server runs, stop it as a recovery would. The next request starts it."""
-        if self.description.keeps_server and self._life:
-            self._order(_RESTART_SERVER)
-            self._life = 0
+        if not (self.description.keeps_server and self._life):
+            return
+        origin, self._is_server_stopping = self._origin, True
+        for _ in range(_STOP_STEPS_MAX):
+            if split_reply(self._serve("the server's stop", _RESTART_SERVER)).status != HTTPStatus.ACCEPTED:
+                self._life = 0
+                break
+            self._pass_time(1)
+        self._origin, self._is_server_stopping = origin, False
 
     def _clear_outside(self) -> None:
         """End the calls that were open in the given state, and discard its outbox."""
@@ -442,7 +455,7 @@ class Rehearsal:
         """Let a kept server's timers fire, and then stop it."""
         for length_s in _TIMER_STEPS_S:
             self._pass_time(length_s)
-            self._serve("the server's timers", OperatorRequest(JOB, SERVER, [RUN]).encode())
+            self._serve("the server's timers", _RUN_SERVER)
         self._stop_kept_server()
 
     def _run_settled(self) -> None:

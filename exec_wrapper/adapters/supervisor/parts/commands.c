@@ -5,7 +5,7 @@
 #define PACE_PAUSE_NS 1000000
 #define SPIN_NS (SECOND_NS / 10) /* A thread that runs this long may wait for another. */
 
-enum operation { ATTACH, WATCH, PACE, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS };
+enum operation { ATTACH, WATCH, PACE, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS, TAKE_FAILURE };
 enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
 static struct { int64_t operation, number, value, second; } command = {HALT};
@@ -43,6 +43,12 @@ static void receive_command(void) {
     command = next;
     if (command.operation == KEEP_EVENTS) return keep_events(command.value), reply(IDLE, 0);
     if (command.operation == FORGET_EVENTS) return forget_events_from(command.value), reply(IDLE, 0);
+    if (command.operation == TAKE_FAILURE) {
+        handle_events();
+        reply(IDLE, 0);
+        failed_status = 0;
+        return;
+    }
     busy_since_ns = active_ns = real_ns();
     move_clocks(command.value);
     if (command.operation == HALT) reply(IDLE, command.second);

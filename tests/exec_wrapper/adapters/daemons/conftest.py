@@ -37,7 +37,7 @@ class DaemonCell(Cell):
         self.sent: list[core.Send] = []
         self.replies: list[core.Reply] = []
         self.void_count = self.run_count = 0
-        self.grace_s = 10
+        self.grace_s, self.keeps_server = 10, False
         self.lies_in: Callable[[bytes, bytes], bool] = lambda payload, update: False
 
     def begin(self, backend: str = "sqlite", command: list[str] = WORKER, count: int = 2, **variables: str) -> None:
@@ -72,6 +72,9 @@ class DaemonCell(Cell):
             daemons=[Process("worker", command, stop_grace_s=self.grace_s)],
             request_timeout_ms=20_000,
         )
+        if self.keeps_server:
+            processes[-1] = replace(processes[-1], stop_signal="SIGTERM")
+            description = replace(description, keeps_server=True, read_prefixes=[])
         return self.start(description)
 
     def start_gateway(self) -> None:

@@ -1,0 +1,89 @@
+"""The processes that descend from one start of a daemon or a kept server: their stop signal, and their end."""
+
+import ctypes
+import os
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.protocol.description import Process
+
+_SYS_TGKILL = 234
+
+
+class Group:
+    """It ends with its first process. Only that of a kept server has further children, such as nginx."""
+
+    def __init__(self, spec: Process, detaches: bool = False) -> None:
+        self.tag = process_table.new_tag()
+        self.children: list[subprocess.Popen[bytes]] = []
+        self.grace_s = spec.stop_grace_s
+        self._stop_signal = signal.Signals[spec.stop_signal]
+        self._detaches = detaches
+        self._signalled: set[int] = set()
+
+    @property
+    def first(self) -> "subprocess.Popen[bytes]":
+        """Its first process."""
+        return self.children[0]
+
+    @property
+    def programs(self) -> list[str]:
+        """The names of its processes."""
+        return [info.name for info in process_table.inspect_all(process_table.tagged(self.tag)).values()]
+
+    @property
+    def is_working(self) -> bool:
+        """Whether it has a process that does more than wait."""
+        return not IDLE_PROGRAMS.issuperset(self.programs)
+
+    def signal_stop(self) -> bool:
+        """Send the stop signal to each process that has no parent in the group, and return whether one was new.
+
+        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee.
+        """
+        found = process_table.inspect_all(process_table.tagged(self.tag))
+        working = {pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS}
+        tops = sorted(pid for pid in working - self._signalled if found[pid].parent not in found)
+        for pid in tops:
+            runs_crontabs = is_cron([found[pid].name])
+            self._signalled.update([pid], process_table.descendants(pid) if runs_crontabs else ())
+            signal_first_thread(pid, signal.SIGTERM if runs_crontabs else self._stop_signal)
+        return bool(tops)
+
+    def failure(self, status: int | None, is_working: bool, is_stopping: bool, is_late: bool) -> str | None:
+        """Return None while it goes on. Otherwise return why its end may have cost a job, or an empty string."""
+        if is_working and is_late:
+            return f"it has not exited within stop_grace_s, {self.grace_s} s, after its stop signal"
+        if is_working and (status is None or is_stopping or (self._detaches and not status)):
+            return None
+        signals = (self._stop_signal, signal.SIGTERM) if is_stopping else ()
+        # Dying of the stop signal is no failure. A shell reports that as 128 plus the signal's number.
+        if status not in (0, *(-number for number in signals), *(128 + number for number in signals)):
+            return f"it has exited with status {status}"
+        return "it has exited and left processes behind; it must stay in the foreground" if is_working else ""
+
+    def kill_children(self) -> None:
+        """Kill the processes that the adapter has started, without waiting for them."""
+        process_table.send_signal([child.pid for child in self.children if child.returncode is None], signal.SIGKILL)
+
+    def kill(self) -> None:
+        """Kill all its processes, and wait until they are gone."""
+        self.kill_children()
+        for child in self.children:
+            child.wait()
+        process_table.kill_all(process_table.tagged(self.tag))
+
+
+def signal_first_thread(process_id: int, number: int) -> None:
+    """Signal a process's main thread, as Linux prefers. While that waits for its turn, kill(2) would pick another."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        status = Path(f"/proc/{process_id}/status").read_text(errors="replace")
+        blocked = int(status.partition("\nSigBlk:")[2].split()[0], 16)
+        if blocked >> (number - 1) & 1 or "\nState:\tZ" in status:
+            os.kill(process_id, number)
+        else:
+            ctypes.CDLL(None).syscall(_SYS_TGKILL, process_id, process_id, int(number))

@@ -1,0 +1,112 @@
+"""Daemons beside a kept server, on two replicas that must agree. Source: docs/internals/rules/kept-servers.md, J8."""
+
+import pytest
+
+from exec_wrapper.protocol.operator_requests import RESTART, RUN
+from exec_wrapper.protocol.wire import DAEMON_FAILING
+from tests.exec_wrapper.adapters.daemons.conftest import WORKER, DaemonCell
+from tests.exec_wrapper.adapters.daemons.test_server import crashes, order
+
+pytestmark = pytest.mark.slow
+
+MINUTE_US = 60_000_000
+NOTE = {"note": "kept"}
+
+
+def begin(cell: DaemonCell, backend: str = "sqlite", command: list[str] = WORKER, **variables: str) -> None:
+    cell.keeps_server = True
+    cell.begin(backend, command, **variables)
+    cell.ask(f"remembered.update({NOTE})")
+
+
+def pass_time(cell: DaemonCell, seconds: float) -> None:
+    """Order runs as the managers do."""
+    for _ in range(round(2 * seconds)):
+        cell.wait(0.5)
+        while order(cell, RUN) == 202:
+            pass
+
+
+def restart(cell: DaemonCell) -> int:
+    for _ in range(200):
+        if (status := order(cell, RESTART)) != 202:
+            break
+        pass_time(cell, 0.5)
+    return status
+
+
+@pytest.mark.parametrize(
+    "backend", ["sqlite", *(pytest.param(one, marks=pytest.mark.long) for one in ("redis", "postgresql"))]
+)
+def test_a_restart_waits_for_the_job_in_hand_while_clients_are_served(cell: DaemonCell, backend: str) -> None:
+    begin(cell, backend, TAKES_FIRST="1")
+    cell.queue("'a'", "time.sleep(4) or 'b'", "'c'")
+    pass_time(cell, 2)
+    assert order(cell, RESTART) == 202
+    assert (cell.rows(), cell.ask("remembered")) == (["a"], NOTE)
+    assert restart(cell) == 200
+    assert cell.rows()[:2] == ["a", "b"]
+    pass_time(cell, 2)
+    assert (cell.rows(), cell.rows("lives"), crashes(cell)) == (["a", "b", "c"], ["start", "stop", "start"], [])
+
+
+def test_a_daemon_that_keeps_exiting_costs_the_server_no_memory(cell: DaemonCell) -> None:
+    begin(cell, command=["sh", "-c", 'echo $$ >> "$DATA/starts"; (sleep 2; echo late >> "$DATA/starts") & exit 3'])
+    pass_time(cell, 10)
+    starts = cell.ask("(DATA / 'starts').read_text().split()")
+    assert (len(starts), "late" in starts) == (5, False), "the pauses are 0, 1, 2 and 4 s"
+    alarms = [one.text for one in cell.active[0].take_notices() if one.kind == DAEMON_FAILING]
+    assert (alarms, cell.ask("remembered")) == (["daemon worker: it has exited with status 3"], NOTE)
+
+
+@pytest.mark.long
+def test_a_daemon_that_ignores_its_stop_signal_is_killed_and_reported(cell: DaemonCell) -> None:
+    cell.grace_s = 2
+    begin(cell, command=["sh", "-c", "trap '' TERM; while :; do sleep 1; done"])
+    pass_time(cell, 1)
+    assert restart(cell) == 409
+    assert ["daemon worker" in one and "stop_grace_s" in one for one in crashes(cell)] == [True]
+
+
+@pytest.mark.long
+def test_the_daemons_start_again_if_a_restart_is_given_up(cell: DaemonCell) -> None:
+    begin(cell)
+    cell.queue("time.sleep(2) or 'a'", "'b'")
+    pass_time(cell, 1)
+    assert order(cell, RESTART) == 202
+    pass_time(cell, 7)
+    assert (cell.rows(), cell.rows("lives"), crashes(cell)) == (["a", "b"], ["start", "stop", "start"], [])
+
+
+@pytest.mark.long
+def test_a_wait_in_a_transaction_takes_its_real_length(cell: DaemonCell, monkeypatch: pytest.MonkeyPatch) -> None:
+    begin(cell)
+    pass_time(cell, 1)
+    cell.queue("query('BEGIN IMMEDIATE') or time.sleep(7) or query('COMMIT')")
+    pauses_s = []
+    monkeypatch.setattr("exec_wrapper.adapters.daemons.steps.Steps._sleep", lambda _, us: pauses_s.append(us / 1e6))
+    pass_time(cell, 1)
+    assert 6 < sum(pauses_s) / len(cell.active) <= 7
+
+
+@pytest.mark.long
+def test_a_daemon_starts_without_a_client(cell: DaemonCell) -> None:
+    begin(cell)
+    cell.queue("'a'")
+    assert restart(cell) == 200
+    pass_time(cell, 2)
+    assert cell.rows() == ["a"]
+
+
+@pytest.mark.long
+def test_cron_leaves_out_no_minute_at_a_restart(cell: DaemonCell) -> None:
+    """Like cron, this program runs only what becomes due after its start."""
+    named = "import ctypes, runpy, sys; ctypes.CDLL(None).prctl(15, b'cron'); runpy.run_path(sys.argv[1])['tick'](60)"
+    cell.now_us += MINUTE_US - cell.now_us % MINUTE_US + 50_000_000
+    first = cell.now_us // MINUTE_US + 1
+    begin(cell, command=[WORKER[0], "-c", named, WORKER[1]])
+    pass_time(cell, 1)
+    assert restart(cell) == 200
+    cell.now_us += MINUTE_US + 10_000_000
+    pass_time(cell, 2)
+    assert cell.rows("ticks") == [str(first), str(first + 1)]
