@@ -14,11 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
-from exec_wrapper.stores.files.selection import may_exclude_from
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
 from images.input_limits import load_json
-from images.services.schema import Account, Argument, Container, Daemon, GuestPath, ServiceDescription
+from images.services.schema import Account, Argument, Container, Daemon, GuestPath, ServiceDescription, may_exclude_from
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _TLS_PORTS: Final = (443, 8443)

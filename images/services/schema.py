@@ -4,6 +4,7 @@ Field names are the keys of the file. Rules that involve several keys are in
 `replica_manager.services.description_check`.
 """
 
+import fnmatch
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -575,3 +576,8 @@ TEMPLATES: Final = Path(__file__).parent
 def template_names() -> tuple[str, ...]:
     """Return the names of the shipped descriptions, sorted."""
     return tuple(sorted(path.parent.name for path in TEMPLATES.glob(f"*/{DESCRIPTION_FILE}")))
+
+
+def may_exclude_from(pattern: str, directory: str) -> bool:
+    """Return whether a pattern of `state_exclude` could match a directory, a path in it, or one above it."""
+    return all(map(fnmatch.fnmatchcase, directory.split("/"), pattern.split("/"), strict=False))

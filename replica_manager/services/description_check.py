@@ -15,7 +15,6 @@ from exec_wrapper.adapters import shim
 from exec_wrapper.adapters.go.preparation import obstacle
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
-from exec_wrapper.stores.files.selection import may_exclude_from
 from exec_wrapper.stores.redis import server as redis
 from images.errors import BuildFailed
 from images.input_limits import GENERATED_BYTES_MAX, load_toml, read_limited
@@ -42,6 +41,7 @@ from images.services.schema import (
     Nfs,
     Process,
     ServiceDescription,
+    may_exclude_from,
 )
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import NGINX_SECTIONS, WEB_SECTIONS, web_tier

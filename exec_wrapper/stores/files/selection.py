@@ -103,11 +103,6 @@ def selections(description: Description) -> list[Selection]:
     return found
 
 
-def may_exclude_from(pattern: str, directory: str) -> bool:
-    """Return whether a pattern of `state_exclude` could match a directory, a path in it, or one above it."""
-    return all(map(fnmatch.fnmatchcase, directory.split("/"), pattern.split("/")))
-
-
 def shim_patterns(stores: Sequence[Selection]) -> list[str]:
     """Return the stores' paths for the shim's page, and then the excluded ones, each followed by `!`."""
     excluded = [pattern + "!" for store in stores for pattern in store.excluded_patterns()]
