@@ -39,10 +39,10 @@ class Steps:
         """A wait in a transaction, or after the stop signal, moves the clock beyond `last_us`. Really wait as long."""
         planned_us = max(last_us, self._server.time_us)
         ending = self._server.run(leap_us, last_us, stops, self._check, lambda: None)
-        self._sleep(max(self._server.time_us - planned_us, 0))
+        self._spend(max(self._server.time_us - planned_us, 0))
         return ending
 
-    def _sleep(self, length_us: int) -> None:
+    def _spend(self, length_us: int) -> None:
         time.sleep(length_us / 1e6)
         self._deadline_s += length_us / 1e6
 
@@ -85,7 +85,7 @@ class Steps:
 
     def pause(self, length_us: int) -> Ending:
         """Let this much time pass."""
-        self._sleep(length_us)
+        self._spend(length_us)
         return self.catch_up(0, self._server.time_us + length_us)
 
     def finish(self) -> Ending:

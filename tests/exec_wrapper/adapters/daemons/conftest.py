@@ -13,7 +13,8 @@ import pytest
 
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Description, Process
-from exec_wrapper.protocol.operator_requests import JOB, RESTART_JOB, OperatorRequest
+from exec_wrapper.protocol.operator_requests import JOB, RESTART_JOB, SERVER, OperatorRequest
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.sql_servers import postgresql_server
 from replica_manager.protocol.requests import Outcome
@@ -149,6 +150,20 @@ class DaemonCell(Cell):
         new.set_state(old.cursor() - 1, 1, iter(old.state()))
         old.stop()
         self.active.append(new)
+
+
+def reply_to(cell: DaemonCell, payload: bytes) -> bytes:
+    outcome, reply = cell.decide(payload)
+    assert outcome is Outcome.ANSWERED, cell.differing
+    return reply
+
+
+def order(cell: DaemonCell, action: str, job: str = SERVER) -> int:
+    return int(reply_to(cell, OperatorRequest(JOB, job, [action] if action else []).encode()).split()[1])
+
+
+def crashes(cell: DaemonCell) -> list[str]:
+    return [one.text for one in cell.active[0].take_notices() if one.kind == BACKGROUND_SKIPPED]
 
 
 @pytest.fixture

@@ -4,8 +4,7 @@ import pytest
 
 from exec_wrapper.protocol.operator_requests import RESTART, RUN
 from exec_wrapper.protocol.wire import DAEMON_FAILING
-from tests.exec_wrapper.adapters.daemons.conftest import WORKER, DaemonCell
-from tests.exec_wrapper.adapters.daemons.test_server import crashes, order
+from tests.exec_wrapper.adapters.daemons.conftest import WORKER, DaemonCell, crashes, order
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +83,7 @@ def test_a_wait_in_a_transaction_takes_its_real_length(cell: DaemonCell, monkeyp
     pass_time(cell, 1)
     cell.queue("query('BEGIN IMMEDIATE') or time.sleep(7) or query('COMMIT')")
     pauses_s = []
-    monkeypatch.setattr("exec_wrapper.adapters.daemons.steps.Steps._sleep", lambda _, us: pauses_s.append(us / 1e6))
+    monkeypatch.setattr("exec_wrapper.adapters.daemons.steps.Steps._spend", lambda _, us: pauses_s.append(us / 1e6))
     pass_time(cell, 1)
     assert 6 < sum(pauses_s) / len(cell.active) <= 7
 

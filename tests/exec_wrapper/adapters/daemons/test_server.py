@@ -11,20 +11,16 @@ import pytest
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OutsideRule
 from exec_wrapper.protocol.operator_requests import (
-    JOB,
     RESET,
     RESTART,
     RESTART_JOB,
     RESUME,
     RUN,
-    SERVER,
-    OperatorRequest,
 )
-from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_LOST
+from exec_wrapper.protocol.wire import DAEMON_LOST
 from exec_wrapper.service_adapter import SequencedUpdate
-from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.gateway import core
-from tests.exec_wrapper.adapters.daemons.conftest import HERE, DaemonCell
+from tests.exec_wrapper.adapters.daemons.conftest import HERE, DaemonCell, crashes, order, reply_to
 from tests.exec_wrapper.adapters.outside.replicas import HOST, body
 
 pytestmark = pytest.mark.slow
@@ -45,22 +41,8 @@ def post(expression: str, data: bytes = b"") -> bytes:
     return b"POST / HTTP/1.1\r\nHost: site\r\nContent-Length: %d\r\n\r\n%b" % (len(content), content)
 
 
-def reply_to(cell: DaemonCell, payload: bytes) -> bytes:
-    outcome, reply = cell.decide(payload)
-    assert outcome is Outcome.ANSWERED, cell.differing
-    return reply
-
-
 def ask(cell: DaemonCell, expression: str, data: bytes = b""):
     return ast.literal_eval(body(reply_to(cell, post(expression, data))))
-
-
-def order(cell: DaemonCell, action: str, job: str = SERVER) -> int:
-    return int(reply_to(cell, OperatorRequest(JOB, job, [action] if action else []).encode()).split()[1])
-
-
-def crashes(cell: DaemonCell) -> list[str]:
-    return [one.text for one in cell.active[0].take_notices() if one.kind == BACKGROUND_SKIPPED]
 
 
 def test_the_memory_and_the_writes_of_the_start_last_through_a_graceful_restart(cell: DaemonCell) -> None:
