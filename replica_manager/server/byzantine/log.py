@@ -52,10 +52,11 @@ class ServerLog:
         found = open_member_log(directory, durability, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
         self.loss = found if isinstance(found, str) else self._objection(found, accepts_loss=accepts_loss)
         """Why the log that the server had is not used; empty if it is."""
-        if is_born and (isinstance(found, str) or marks.has_former or not _is_empty(found)):
-            raise (ImportUnfinished if marks.is_importing else CellHasServed)(paths.state_dir)
-        if self.loss and not isinstance(found, str):
+        is_refused = is_born and (isinstance(found, str) or marks.has_former or not _is_empty(found))
+        if (is_refused or self.loss) and not isinstance(found, str):
             found.close()
+        if is_refused:
+            raise (ImportUnfinished if marks.is_importing else CellHasServed)(paths.state_dir)
         if self.loss and (marks.has_former or marks.is_importing):
             marks.set_log_aside(label_for(self.loss))
         elif self.loss:
