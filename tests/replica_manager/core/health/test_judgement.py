@@ -157,8 +157,9 @@ def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
     watch = ServiceWatch(lambda *_, **__: None, None)
     watch.add_conditions(lambda: conditions_of(0, {DomainId("s0.g2"): "a table"}, "s0.g1, s1.g1", "it was late"))
-    for kind in (WARM_UP_FAILED, REQUESTS_FAILING, DAEMON_FAILING, STRAY_CHANGE, WRITES_REFUSED):
-        watch.listener(kind)(Notice(kind, "failed"))
+    kinds = (WARM_UP_FAILED, REQUESTS_FAILING, DAEMON_FAILING, STRAY_CHANGE, WRITES_REFUSED)
+    for kind, text in (*((kind, "failed") for kind in kinds), (REQUESTS_FAILING, "status 502")):
+        watch.listener(kind)(Notice(kind, text))
         health = watch.judge(judge(cell()), [kind], 0, 0, [kind])
         judged |= {(one.kind.value, one.effect.value) for one in health.conditions}
     polled = OutboxReport(waiting=1, gateway_us=10**9)
