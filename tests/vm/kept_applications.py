@@ -146,12 +146,12 @@ def gitea(program: Path, work: Path, catalog: Catalog) -> Iterator[tuple[ProbeCe
 
 def disturb(cell: ProbeCell, visit: Visit, request_count: int) -> None:
     def visit_until(share: float) -> None:
-        until(cell.serves, "all domains have the server", BOOT_TIMEOUT_S)
         while (count := visit()) < share * request_count:
             pass
         print(f"{count} requests", flush=True)
 
     def visit_during(*words: str) -> None:
+        until(cell.serves, "all domains have the server", BOOT_TIMEOUT_S)
         with ThreadPoolExecutor() as pool:
             command = pool.submit(cell.spare, *words, "--yes")
             while not command.done():
@@ -163,9 +163,11 @@ def disturb(cell: ProbeCell, visit: Visit, request_count: int) -> None:
     visit_until(0.5)
     visit_during("recover")
     visit_until(0.75)
+    until(cell.serves, "all domains have the server", BOOT_TIMEOUT_S)
     cell.spare("deploy", "--stop", "--yes")
     cell.up()
     visit_until(1)
+    until(cell.serves, "all domains have the server", BOOT_TIMEOUT_S)
     require_equal_states(cell)
 
 

@@ -34,9 +34,8 @@ def restart(cell: DaemonCell) -> int:
     return status
 
 
-@pytest.mark.parametrize(
-    "backend", ["sqlite", *(pytest.param(one, marks=pytest.mark.long) for one in ("redis", "postgresql"))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("backend", ["sqlite", "redis", "postgresql"])
 def test_a_restart_waits_for_the_job_in_hand_while_clients_are_served(cell: DaemonCell, backend: str) -> None:
     begin(cell, backend, TAKES_FIRST="1")
     cell.queue("'a'", "time.sleep(4) or 'b'", "'c'")
