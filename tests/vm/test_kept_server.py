@@ -113,6 +113,18 @@ def test_a_lie_reaches_no_client_and_costs_no_note(cell: KeptCell) -> None:
     cell.require_nothing_lost()
 
 
+def test_a_lie_costs_a_daemon_no_job(cell: KeptCell) -> None:
+    jobs = [f"{number:02}" for number in range(30)]
+    for job in jobs:
+        cell.get(f"/queue/{job}")
+    start = cell.get("/start")
+    cell.spare("drill", "lie", "--yes")
+    until(lambda: jobs[-1] in cell.get("/done"), "the last job is done", BOOT_S)
+    assert cell.get("/done").split() == jobs
+    assert cell.get("/start") > start
+    cell.require_nothing_lost()
+
+
 def test_a_recovery_costs_no_note(cell: KeptCell) -> None:
     with cell.adding():
         cell.spare("recover", "--yes")
@@ -153,7 +165,7 @@ def test_an_exit_and_a_power_cut_are_crashes(cell: KeptCell) -> None:
 
 def test_the_rehearsal_compares_replicas_across_restarts(catalog: Catalog) -> None:
     site = open_site(SITE, catalog)
-    image, paths = site.build(catalog), ["/add/a", "/issue/900", "/save/2000", "/notes", "/start"] * 4
+    image, paths = site.build(catalog), ["/add/a", "/queue/a", "/issue/900", "/save/2000", "/notes", "/start"] * 4
     requests = [f"POST {path} HTTP/1.1\r\nHost: site\r\nContent-Length: 0\r\n\r\n".encode() for path in paths]
     replies = []
     result = Rehearsal(lambda: Instance(catalog, image)).run(

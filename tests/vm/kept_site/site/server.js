@@ -33,6 +33,11 @@ const pages = {
   },
   valid: (token) => tokens.has(token),
   sleep: (lengthMs) => new Promise((resolve) => setTimeout(() => resolve(Date.now()), Number(lengthMs))),
+  queue: (job) => {
+    fs.mkdirSync("/var/lib/site/jobs", { recursive: true });
+    fs.writeFileSync(`/var/lib/site/jobs/${job}`, "");
+  },
+  done: () => (fs.existsSync("/var/lib/site/done") ? fs.readFileSync("/var/lib/site/done", "utf8") : ""),
   echo: (_, body) => body.toString(),
   exit: () => process.exit(3),
 };
