@@ -264,6 +264,9 @@ def perform(name, action, *arguments):
 
 def application(environ, start_response):
     body = environ["wsgi.input"].read()
-    reply = json.dumps(perform(*json.loads(body)) if body else "ready").encode()
+    try:
+        reply = json.dumps(perform(*json.loads(body)) if body else "ready").encode()
+    except (LookupError, OSError, sqlite3.Error) as error:  # This is a wrong reply, and must not look like a refusal.
+        reply = json.dumps([repr(error), ["", 0]]).encode()
     start_response("200 OK", [("Content-Length", str(len(reply)))])
     return [reply]

@@ -59,6 +59,8 @@ def first_difference(exchanges: list[Exchange]) -> str:
                     twin.restart(program)
             if action == "read" and arguments[0] in IN_BACKGROUND:
                 ask(twin.port, [program, "finish_work"])
-            if (right := ask(twin.port, seen.request).result) != seen.result:
+            right = ask(twin.port, seen.request).result
+            assert not isinstance(right, str), f"{seen.request} fails even alone: {right}"
+            if right != seen.result:
                 return f"{seen.request}: the reply was {seen.result}, and alone it is {right}"
     return ""
