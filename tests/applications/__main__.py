@@ -1,4 +1,7 @@
-"""Runs the checker on a new cell, as root. Exits with 1 if a reply was wrong, or if `--server` is given and refuses."""
+"""Runs the checker on a new cell, as root.
+
+Exits with 1 after a wrong reply, a failed command, or a refusal with `--server`.
+"""
 
 import argparse
 import sys
@@ -34,7 +37,10 @@ def main() -> int:
                     if difference or program.refusal:
                         print(f"seed {program.seed}: {difference or program.refusal}"[:500])
                 print(f"seeds {seeds[0]} to {seeds[-1]}, with a {kind}: {dict(counts)}", flush=True)
-    return int(bool(counts["wrong"] or (options.server and counts["refused"])))
+                if cell.failures:
+                    print(f"the {kind} has failed:", *cell.failures, sep="\n")
+                    break
+    return int(bool(cell.failures or counts["wrong"] or (options.server and counts["refused"])))
 
 
 if __name__ == "__main__":

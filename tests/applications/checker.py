@@ -32,6 +32,8 @@ class Cell:
     def __init__(self, directory: Path, program: Sequence[str] = ()) -> None:
         self._directory, self._program = directory, list(program) or spare_command()
         self.port = free_port()
+        self.failures: list[str] = []
+        """The output of each drill or recovery that has failed. The programs go on, to show what that has cost."""
 
     def _run(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = [*self._program, *words]
@@ -82,10 +84,11 @@ class Cell:
             self.spare("deploy", "--yes")
             return
         with ThreadPoolExecutor() as pool:
-            command = pool.submit(self.spare, *(["drill", "lie"] if kind == "lie" else ["recover"]), "--yes")
+            command = pool.submit(self._run, *(["drill", "lie"] if kind == "lie" else ["recover"]), "--yes")
             while not command.done():
                 visit()
-            command.result()
+        if command.result().returncode:
+            self.failures.append(command.result().stdout)
 
 
 def run_programs(port: int, programs: list[Program], disturb: Callable[[Callable[[], None]], None]) -> None:

@@ -52,3 +52,4 @@ def test_a_cell_gives_the_replies_of_the_application_alone(server: str, features
             for number, kind in enumerate(DISTURBANCES):
                 results = check(cell, range(10 * number, 10 * number + 10), features, kind)
                 assert [difference or program.refusal for program, difference in results] == [""] * 10
+        assert cell.failures == []
