@@ -32,8 +32,6 @@ class Remedy(NamedTuple):
     """What the operator gives up."""
     cause: Cause | None = None
     """The cause of a divergence that it cures. None if a cure says nothing about the cause."""
-    needs_partner: bool = False
-    """It is tried only in a combination."""
 
     def __str__(self) -> str:
         return " and ".join(map(str, self.settings))
@@ -106,7 +104,7 @@ class Search:
         singles: dict[Remedy, list[Finding]] = {}
         for finding, remedies in proposed:
             for remedy in remedies:
-                if not remedy.needs_partner and (remedy.settings, finding.symptom) not in self._alone:
+                if (remedy.settings, finding.symptom) not in self._alone:
                     singles.setdefault(remedy, []).append(finding)
         for remedy in sorted(singles, key=_RANK):
             if isinstance(outcome := self._try(base, [remedy], singles[remedy]), Run):
@@ -116,7 +114,7 @@ class Search:
         for finding, remedies in proposed:
             verdicts = {remedy: self._alone.get((remedy.settings, finding.symptom)) for remedy in remedies}
             harmless = [remedy for remedy in remedies if verdicts[remedy] in (None, NO_EFFECT)]
-            if not all(remedy.needs_partner for remedy in harmless):
+            if harmless:
                 combinations.setdefault(tuple(harmless), []).append(finding)
         return next(filter(None, (self._combine(base, *item) for item in combinations.items())), None)
 
@@ -187,7 +185,7 @@ def is_cured(finding: Finding, result: Result) -> bool:
 
 
 def _is_about_history(remedies: Sequence[Remedy]) -> bool:
-    return all(remedy.cause in (Cause.MEMORY, Cause.FIRST_REQUEST) for remedy in remedies)
+    return all(remedy.cause is Cause.FIRST_REQUEST for remedy in remedies)
 
 
 def _recurs(finding: Finding, result: Result) -> bool:
@@ -234,14 +232,13 @@ def _verdict(before: Result, after: Result, settings: Sequence[Setting], targets
     pairs = list(zip(before.outcomes, after.outcomes, strict=False))
     keys = {setting.key[-1] for setting in settings}
     loss = _failure(before, after, pairs) or _lost_writes(pairs, "state_exclude" in keys)
-    loss = loss or (_lost_memory(before, after, pairs) if "restart_after" in keys else "")
     return f"only hides the finding: {loss}" if loss else HELPED
 
 
 def _failure(before: Result, after: Result, pairs: Sequence[tuple[Outcome, Outcome]]) -> str:
     for old, new in pairs:
         if old.status < 400 and old.status != new.status and {old.status, new.status} != {200, 304}:
-            return _other_status(old, new)
+            return f"request {old.number} gets status {new.status} instead of {old.status}"
     has_failed = len(pairs) < len(before.outcomes) or after.failure_count > before.failure_count
     return "more requests fail" if has_failed else ""
 
@@ -255,29 +252,6 @@ def _lost_writes(pairs: Sequence[tuple[Outcome, Outcome]], excludes_files: bool)
     changes = [old for old in lost if old.is_change]
     is_log = excludes_files and len(changes) < len(lost)
     return f"request {changes[0].number} no longer stores anything" if changes and not is_log else ""
-
-
-def _lost_memory(before: Result, after: Result, pairs: Sequence[tuple[Outcome, Outcome]]) -> str:
-    """Describe the data that the restarts lose, or return the empty string.
-
-    Restarts may reorder a page, and reset a counter that only reading has advanced. Any other change is a loss.
-    """
-    still_varying = {step for finding in after.divergences for _, step in finding.sightings}
-    may_hold_data = False
-    for step, (old, new) in enumerate(pairs, 1):
-        may_hold_data |= old.is_change and not old.has_written
-        if 400 <= old.status < 500 and old.status != new.status:
-            return _other_status(old, new)
-        is_equal = old.words == new.words if may_hold_data or old.is_change else old.wording == new.wording
-        if not is_equal and step not in still_varying and old.status < 500:
-            return f"request {old.number} gets another reply, so the restarts lose data"
-    if len({new.tokens for _, new in pairs}) < len({old.tokens for old, _ in pairs}):
-        return "the service issues the same tokens again"
-    return "the final state has less data" if after.record_count < before.record_count else ""
-
-
-def _other_status(old: Outcome, new: Outcome) -> str:
-    return f"request {old.number} gets status {new.status} instead of {old.status}"
 
 
 def _with_cure(finding: Finding, remedies: Sequence[Remedy]) -> Finding:

@@ -46,10 +46,7 @@ class Cause(Enum):
     START_TIME = "start-time"
     FIRST_REQUEST = "first-request"
     ADDRESSES = "address-order"
-    MONOTONIC_CLOCK = "monotonic-clock"
     WORKERS = "several-workers"
-    UNSAVED = "unsaved-work"
-    SCHEDULER = "scheduler-in-server"
     DAEMON = "daemon-cannot-run"
 
     @property
@@ -58,6 +55,7 @@ class Cause(Enum):
         return _EXPLANATIONS[self]
 
 
+_KEEP: Final = 'Write server = "kept", and remove any `reads`.'
 _EXPLANATIONS = {
     Cause.CLOCK: Explanation(
         "the service reads the real time instead of the agreed time",
@@ -72,7 +70,7 @@ _EXPLANATIONS = {
     ),
     Cause.MEMORY: Explanation(
         "the service keeps state in memory between requests",
-        "Move sessions, counters and caches into the database or a `state` directory, or switch them off.",
+        f"{_KEEP} Or move sessions, counters and caches into the database or a `state` directory.",
     ),
     Cause.ORDER: Explanation(
         "the same items appear in a different order",
@@ -93,16 +91,7 @@ _EXPLANATIONS = {
     ),
     Cause.BACKGROUND: Explanation(
         "a thread or process changes the state after its request has finished",
-        "A cell undoes such a change, so it is lost. Set settle_s, or run the process as a daemon.",
-    ),
-    Cause.UNSAVED: Explanation(
-        "after the reply, the service still owes a write, which a cell would lose",
-        "Set settle_s to the time after which it saves, and have it save at least every 300 s.",
-    ),
-    Cause.SCHEDULER: Explanation(
-        "a timer in the server writes without a request, at times that depend on the age of a replica",
-        "Switch the timer off in the server, and run its work as a [[daemon]] or a [[periodic]] job. "
-        "If the file is not needed, list it under `state_exclude`.",
+        f"A cell undoes such a change, and then refuses further writes. {_KEEP}",
     ),
     Cause.DAEMON: Explanation(
         "a background process does not do its work in a cell", "See docs/reference/background.md#what-cannot-run."
@@ -137,17 +126,14 @@ _EXPLANATIONS = {
     ),
     Cause.UNFINISHED: Explanation(
         "the request leaves a process or thread behind that does not finish, so it is undone",
-        "Start the process as a [[daemon]] instead, or raise request_timeout_s.",
+        f"{_KEEP} Or start the process as a [[daemon]]. If it is only slow, raise request_timeout_s.",
     ),
     Cause.FIRST_REQUEST: Explanation(
         "a newly started process makes a change that an older one does not",
-        "If this is a log, send it to standard error. Otherwise make the change in a [[step]].",
+        f"{_KEEP} Or make the change in a [[step]]. If this is a log, send it to standard error.",
     ),
     Cause.ADDRESSES: Explanation(
         "the result depends on memory addresses, as the order of a set of objects does", "Sort the set."
-    ),
-    Cause.MONOTONIC_CLOCK: Explanation(
-        "the result depends on the monotonic clock, as a measured duration does", "Switch the measurement off."
     ),
     Cause.WORKERS: Explanation(
         "several workers take turns, and each has its own memory", "Start the application with one worker."
@@ -279,12 +265,8 @@ class Outcome(NamedTuple):
     request: str
     status: int
     has_written: bool
-    words: bytes = b""
-    """A digest of the reply's body, which ignores generated tokens and the order of the words."""
     wording: bytes = b""
-    """Like `words`, but it ignores numbers too."""
-    tokens: bytes = b""
-    """A digest of the reply's tokens and cookies."""
+    """A digest of the reply's body, which ignores generated tokens, numbers and the order of the words."""
 
     @property
     def is_safe(self) -> bool:
@@ -340,8 +322,6 @@ class Result:
     """One for each step of the traffic. The requests that the rehearsal adds at its end have none."""
     compared: set[tuple[str, int]] = field(default_factory=set)
     """Each instance and step that could have shown a finding."""
-    record_count: int = 0
-    """The number of fields in the final snapshot."""
     disposable_stores: list[str] = field(default_factory=list)
     """The stores that the traffic need not write to: those for logs and caches, and those that `excuse` has added."""
 

@@ -11,7 +11,6 @@ from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from exec_wrapper.stores.files.names import cache_directory, is_log, is_temporary
 from images.services.compiler import file_endings, state_directories
 from images.services.schema import ServiceDescription
-from images.services.web_presets import WEB_SECTIONS
 from replica_manager.services.rehearsal import places
 from replica_manager.services.rehearsal.cures import Remedy
 from replica_manager.services.rehearsal.findings import Cause, Finding, Result
@@ -27,17 +26,12 @@ class _Rank(IntEnum):
     STATE = auto()
     REPLIES = auto()
     EXCLUDED_LOG = auto()
-    SETTLE = auto()
     WARM_UP = auto()
     ONE_WORKER = auto()
     BARRIER = auto()
     CACHES = auto()
-    RESTART_ON_REWIND = auto()
-    CLOCK = auto()
     ADDRESSES = auto()
-    RESTART_AFTER_WRITE = auto()
-    RESTART_AFTER_REQUEST = auto()
-    UNLIKELY = auto()
+    KEPT = auto()
 
 
 _DIAGNOSTIC_HEADER: Final = re.compile(
@@ -61,7 +55,9 @@ _WORKER_VARIABLE: Final = re.compile(r"WEB_CONCURRENCY|(?:\w+_)?(?:WORKERS|PROCE
 _HISTORY: Final = (Cause.MEMORY, Cause.FIRST_REQUEST, Cause.ORDER)
 """The causes that point to an effect of earlier requests. Those in `_CHANCE` point to randomness."""
 _CHANCE: Final = (Cause.RANDOM, Cause.ORDER, Cause.PROCESS, Cause.UNLISTED_FILE)
-_HORIZONS_S: Final = (5, 15, 60, 300)
+_LASTING: Final = (Cause.BACKGROUND, Cause.UNFINISHED, Cause.START_TIME, Cause.DURATION)
+"""The causes that point to work which outlives its request, or to a clock which does."""
+_KEPT_COST: Final = "Every domain executes each request: four executions instead of two, with f = 1."
 _STATE_COST: Final = "These files become data. An existing cell needs `spare service dump` and `import`."
 
 
@@ -70,8 +66,8 @@ def propose(finding: Finding, result: Result, service: ServiceDescription, root:
     remedies = list(_more_state(finding, result, service, root))
     if finding.instances:
         remedies += [*_replies(finding), *_exclusions(finding, service), *_serial_work(finding, result, service)]
-        remedies += _settling(finding, service)
-        remedies += [*_warm_up(finding, result, service), *_restarts(finding, service), *_agreed_values(finding)]
+        remedies += [*_warm_up(finding, result, service), *_fixed_addresses(finding)]
+    remedies += _keeping(finding, service)
     return [remedy for remedy in remedies if not all(_has(service, setting) for setting in remedy.settings)]
 
 
@@ -187,25 +183,13 @@ def _replies(finding: Finding) -> Iterator[Remedy]:
         yield Remedy((Setting(("replies", "drop_headers"), dropped, extends=True),), _Rank.REPLIES, cost)
 
 
-def _settling(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
-    for horizon_s in _HORIZONS_S if finding.cause in (Cause.UNSAVED, Cause.BACKGROUND) else ():
-        if horizon_s > (service.horizon_s or 0) and not service.is_kept:
-            cost = f"After each reply, the application's timeouts of up to {horizon_s} s expire at once."
-            yield Remedy((Setting(("settle_s",), horizon_s),), _Rank.SETTLE, cost)
-
-
 def _warm_up(finding: Finding, result: Result, service: ServiceDescription) -> Iterator[Remedy]:
-    if finding.cause not in (Cause.FIRST_REQUEST, Cause.MEMORY):
+    if finding.cause not in (Cause.FIRST_REQUEST, Cause.MEMORY) or service.is_kept:
         return
     pages = _pages(result)
     own = [page for page in pages if finding.request == f"GET {page}"]
     settings = tuple(Setting(("warm_up",), (page,), extends=True) for page in (own or pages)[:1])
-    settings = tuple(setting for setting in settings if not _has(service, setting))
     yield Remedy(settings, _Rank.WARM_UP, "A replica takes one request longer to start.", Cause.FIRST_REQUEST)
-    if finding.cause is Cause.FIRST_REQUEST:
-        cost = "The application may remember writes of the warm-up, although they were undone."
-        first_page = () if service.warm_up else settings
-        yield Remedy((*first_page, Setting(("restart_after_warm_up",), False)), _Rank.CACHES, cost)
 
 
 def _pages(result: Result, *, may_write: bool = True) -> list[str]:
@@ -224,7 +208,8 @@ def _serial_work(finding: Finding, result: Result, service: ServiceDescription) 
         yield Remedy(settings, _Rank.ONE_WORKER, "", Cause.WORKERS)
     section, server = ("container", service.container) if service.container else ("http", service.http)
     is_about_state = not finding.subject.startswith(("reply", places.HEADER))
-    if server and server.barrier is None and is_about_state and (pages := _pages(result, may_write=False)):
+    lacks_barrier = server and server.barrier is None and not service.is_kept
+    if lacks_barrier and is_about_state and (pages := _pages(result, may_write=False)):
         # Prefer a page that looks like a health check.
         page = min(pages, key=lambda page: not re.search(r"health|ping|alive|ready|/up\Z", page))
         cost = f"Each request is followed by one for {page}."
@@ -247,31 +232,15 @@ def _one_worker(service: ServiceDescription) -> Iterator[Setting]:
             yield Setting(("environment", name), "1")
 
 
-def _restarts(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
-    if finding.cause not in (*_HISTORY, *_CHANCE) or service.restart_after == "request" or service.is_kept:
-        return
-    if finding.cause in (Cause.MEMORY, Cause.ORDER):
-        names = [name for name in WEB_SECTIONS if hasattr(getattr(service, name), "restart_on_rewind")]
-        kept = [at for at, one in enumerate(service.process) if one.restart_on_rewind is False or one.replace_workers]
-        tables = [*((name,) for name in names), *(("process", index) for index in kept)]
-        if service.restart_after == "never":
-            settings = tuple(Setting((*table, "restart_on_rewind"), True) for table in tables)
-            cost = "The application restarts when a replica becomes active or undoes a request."
-            yield Remedy(settings, _Rank.RESTART_ON_REWIND, cost, Cause.MEMORY)
-        cost = "The application restarts after every write, which is slow and resets its counters."
-        yield Remedy((Setting(("restart_after",), "write"),), _Rank.RESTART_AFTER_WRITE, cost, Cause.MEMORY)
-    cost = "The application restarts after every request, which is slow and resets its counters."
-    cause = Cause.FIRST_REQUEST if finding.cause is Cause.FIRST_REQUEST else Cause.MEMORY
-    setting = Setting(("restart_after",), "request")
-    yield Remedy((setting,), _Rank.RESTART_AFTER_REQUEST, cost, cause, needs_partner=finding.cause not in _HISTORY)
+def _keeping(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
+    """Propose a kept server. Its memory and its clock are the same on all replicas, and all its writes are kept."""
+    if finding.cause in (*_HISTORY, *_LASTING, Cause.RANDOM) and not service.is_kept:
+        removed = [Setting(("reads",), None)] if service.reads else []
+        yield Remedy((Setting(("server",), "kept"), *removed), _Rank.KEPT, _KEPT_COST)
 
 
-def _agreed_values(finding: Finding) -> Iterator[Remedy]:
-    if finding.cause in (Cause.RANDOM, Cause.DURATION, Cause.CLOCK, Cause.START_TIME, Cause.UNLISTED_FILE):
-        cost = "The monotonic clock may step back between requests."
-        yield Remedy((Setting(("agreed_monotonic_clock",), True),), _Rank.CLOCK, cost, Cause.MONOTONIC_CLOCK)
+def _fixed_addresses(finding: Finding) -> Iterator[Remedy]:
     if finding.cause in (*_CHANCE, Cause.MEMORY):
         # A set of few objects often has the same order after several restarts, and then looks like state in memory.
-        rank = _Rank.UNLIKELY if finding.cause is Cause.MEMORY else _Rank.ADDRESSES
         cost = "This weakens diversity: an exploit that needs addresses works on all replicas at once."
-        yield Remedy((Setting(("fixed_addresses",), True),), rank, cost, Cause.ADDRESSES)
+        yield Remedy((Setting(("fixed_addresses",), True),), _Rank.ADDRESSES, cost, Cause.ADDRESSES)

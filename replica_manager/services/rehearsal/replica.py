@@ -155,10 +155,6 @@ class Replica:
         paths[1].write_bytes(actual)
         return self._compare("update", *paths)
 
-    def scratch_path(self, name: str) -> Path:
-        """Return a file that is deleted with the transcript."""
-        return self._transcript.path(name, 0)
-
     def compare_state(self) -> list[Difference]:
         """Return the first rows and files in which the state differs from the warm instance's at this cursor."""
         path = self._transcript.path("actual", 0)

@@ -4,9 +4,6 @@
     state-filled  executes every request, and loads the warm instance's snapshot before requests 1, 5, 17, 65, ...
     woken         alternates between applying the warm instance's updates and executing, like a passive replica
 
-The warm instance's timers then run ahead by a day, and so do those of a restarted one; see `futures`. Without
-`settle_s`, a further instance executes every request for that.
-
 With live traffic, a further instance repeats each request at once, so that a divergence shows while the operator works.
 
 The messages that answer a request's calls, empty the outbox and run jobs are requests too, and are compared likewise.
@@ -28,13 +25,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from functools import partial
 from http import HTTPStatus
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, SETTLE_VARIABLE, Description
+from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, Description
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
 from exec_wrapper.protocol.operator_requests import JOB, RESTART, RUN, SERVER, OperatorRequest
 from exec_wrapper.protocol.outside_messages import DAEMON
@@ -44,17 +40,15 @@ from exec_wrapper.protocol.wire import (
     SEED_BYTES,
     STRAY_CHANGE,
     UNLISTED_CALL,
-    UNSAVED_WORK,
     WARM_UP_FAILED,
 )
-from exec_wrapper.stores.fields import read_fields
 from exec_wrapper.stores.files.names import is_disposable
 from exec_wrapper.stores.service_encoding import split_update
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
-from replica_manager.services.rehearsal import futures, places
+from replica_manager.services.rehearsal import places
 from replica_manager.services.rehearsal.daemons import DaemonRuns
 from replica_manager.services.rehearsal.diagnosis import (
     Diagnosis,
@@ -84,7 +78,7 @@ from replica_manager.services.rehearsal.replica import Execution, Replica, Reque
 from replica_manager.services.rehearsal.report import announcement
 from replica_manager.services.rehearsal.session import Session, outcome_of
 
-WARM, FILLED, WOKEN, LIVE, SETTLED = "warm", "state-filled", "woken", "live", "settled"
+WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
 DIVERGENCES_MAX: Final = 20
 _ERRATIC: Final = (Cause.RANDOM, Cause.MEMORY, Cause.ORDER, Cause.DURATION, Cause.CLOCK)
 """A divergence with such a cause may be absent from a rehearsal by chance."""
@@ -235,7 +229,6 @@ class Rehearsal:
                 self._run_warm(traffic, state)
                 self._run_filled()
                 self._run_woken()
-                self._run_settled()
                 self._rule_out_chance()
             except _Stopped:
                 self._result.is_complete = False
@@ -444,12 +437,6 @@ class Rehearsal:
                     self.warn(Cause.DAEMON, evidence)
             del self._result.outcomes[step_count:]
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
-            self._result.record_count = sum(1 for _ in read_fields(self._transcript.snapshot(self._transcript.cursor)))
-            if self.description.settle_ms is not None and not self.description.keeps_server:
-                self._check_future(self._warm)
-                if writes := [outcome for outcome in self._result.outcomes if outcome.has_written or outcome.is_change]:
-                    futures.repeat_after_timers(self._warm, self._transcript, writes[-1].number)
-                    self._check_future(self._warm)
 
     def _run_timers(self) -> None:
         """Let a kept server's timers fire, and then stop it."""
@@ -457,36 +444,6 @@ class Rehearsal:
             self._pass_time(length_s)
             self._serve("the server's timers", _RUN_SERVER)
         self._stop_kept_server()
-
-    def _run_settled(self) -> None:
-        """Find what the timers of a service without `settle_s` write after the reply, or still owe at the end."""
-        if self.description.settle_ms is not None or self.description.keeps_server or not self.description.http_address:
-            return
-        self._progress.begin(f"starting the {SETTLED} instance")
-        instance = self._make_instance()
-        instance.environment |= {NO_READS_VARIABLE: "1", SETTLE_VARIABLE: str(futures.SETTLE_MS)}
-        try:
-            with instance, closing(Replica(SETTLED, instance, self._transcript)) as replica:
-                replica.fill(1)
-                note = partial(self._note_progress, replica)
-                for finding in futures.late_writes(replica, self._transcript, self._lives, note):
-                    finding.request = self._origins[finding.number][1]
-                    self._add_future(replica, finding)
-                self._check_future(replica)
-        except InstanceFailed as error:
-            self.warn(Cause.DAEMON, f"the service's timers could not be examined: {error}")
-
-    def _check_future(self, replica: Replica) -> None:
-        self._progress.note(f"the {replica.name} instance is checked for writes that its timers still owe")
-        for finding in futures.look_ahead(replica, self._timestamp_us + 1, self._seed):
-            self._add_future(replica, finding)
-        self._result.compared.add(self._sighting(WARM, 0))
-
-    def _add_future(self, replica: Replica, finding: Finding) -> None:
-        if finding.cause is Cause.DAEMON:
-            self._add_warning(finding)
-        else:
-            self._add_divergence(replica, self._locate(finding, finding.subjects))
 
     def _run_filled(self) -> None:
         cursors = self._transcript.snapshot_cursors
@@ -585,8 +542,6 @@ class Rehearsal:
                 evidence = "after this request or an earlier one, " + re.sub(r" \(pid \d+\)", "", notice.text)
                 finding = Finding(Cause.BACKGROUND, number - 1, last, evidence, detail=STRAY_CHANGE)
                 self._add_divergence(replica, self._locate(finding, places.labels_in(notice.text)))
-            elif notice.kind == UNSAVED_WORK:
-                self._add_future(replica, futures.finding_of(notice.text))
             elif notice.kind == BACKGROUND_SKIPPED and replica is self._warm:
                 self.warn(Cause.DAEMON, notice.text, *self._origin)
             elif notice.kind == UNLISTED_CALL and replica is self._warm:
@@ -720,7 +675,7 @@ class Rehearsal:
 
     def _sighting(self, instance: str, number: int) -> tuple[str, int]:
         """Return the instance and step of a finding. Trials have no live instance, so it counts as state-filled."""
-        name = {WARM: WARM, SETTLED: WARM, WOKEN: WOKEN}.get(instance, FILLED)
+        name = {WARM: WARM, WOKEN: WOKEN}.get(instance, FILLED)
         return name, self._steps[min(number, len(self._steps) - 1)]
 
     def _has_strays(self, differences: Sequence[Difference]) -> bool:

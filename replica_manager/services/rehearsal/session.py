@@ -48,8 +48,7 @@ def outcome_of(number: int, request: str, data: bytes, has_written: bool) -> Out
     reply = split_reply(data)
     words = re.findall(rb"[\w\x80-\xff]+", TOKEN.sub(b"token", reply.body[:_EXAMINED_BYTES]))
     wording = (re.sub(rb"\d+", b"0", word) for word in words)
-    tokens = [*_tokens(reply.body), *_cookies(reply).values()]
-    return Outcome(number, request, reply.status, has_written, _digest(words), _digest(wording), _digest(tokens))
+    return Outcome(number, request, reply.status, has_written, _digest(wording))
 
 
 def _renew(payload: bytes, cookies: dict[bytes, bytes], tokens: dict[bytes, bytes]) -> bytes:

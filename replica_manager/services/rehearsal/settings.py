@@ -21,12 +21,15 @@ class Setting(NamedTuple):
     """A value for one key."""
 
     key: tuple[str | int, ...]
-    value: bool | int | str | tuple[str, ...] | Table
+    value: bool | int | str | tuple[str, ...] | Table | None
+    """None removes the key."""
     extends: bool = False
     """The value's items are added to those that the list already has."""
 
     def __str__(self) -> str:
         *tables, name = self.key
+        if self.value is None:
+            return f"no `{name}`"
         if isinstance(self.value, Table):
             return f"a [[{name}]] with {', '.join(str(Setting((key,), value)) for key, value in self.value.items)}"
         value = tomlkit.item(list(self.value) if isinstance(self.value, tuple) else self.value).as_string()
@@ -75,7 +78,9 @@ def _assign(document: MutableMapping[str, Any], setting: Setting) -> None:
         if isinstance(part, str) and part not in table:
             table[part] = {}
         table = table[part]
-    if isinstance(setting.value, Table):
+    if setting.value is None:
+        table.pop(name, None)
+    elif isinstance(setting.value, Table):
         entry: dict[str, Any] = {}
         for key, value in setting.value.items:
             _assign(entry, Setting(tuple(key.split(".")), value))

@@ -19,7 +19,7 @@ from replica_manager.services.rehearsal.session import Session, outcome_of
 from replica_manager.services.rehearsal.settings import with_settings
 from replica_manager.services.rehearsal.trials import carry_over
 
-SITE = 'name = "site"\nstate = ["/data"]\n[node]\nscript = "a.js"\ndirectory = "/app"\nrestart_on_rewind = false\n'
+SITE = 'name = "site"\nserver = "replaceable"\nstate = ["/data"]\n[node]\nscript = "a.js"\ndirectory = "/app"\n'
 NO_FILES = Path("/nonexistent")
 Exchange = tuple[str, int, str, bool]
 """A request, the status and the body of its reply, and whether it has written."""
@@ -69,16 +69,16 @@ def proposed(finding: Finding, text: str = SITE, root: Path = NO_FILES) -> list[
 
 
 def test_the_mildest_setting_that_helps_is_recommended() -> None:
-    search = searched(lambda one: result_of(one.restart_after == "never" and divergence(Cause.MEMORY)))
+    search = searched(lambda one: result_of(not one.is_kept and divergence(Cause.MEMORY)))
     assert search.trials == [
         ('"/" in warm_up', "did not help"),
-        ("restart_on_rewind = true under [node]", "did not help"),
-        ('restart_after = "write"', "helped"),
+        ("fixed_addresses = true", "did not help"),
+        ('server = "kept"', "helped"),
     ]
     assert render_text(search.first, search).endswith("\nsite: 1 divergence, no warnings; not shown to be ready")
     assert render_text(search.first, search, "a.toml").endswith("\nsite: no divergences, no warnings; ready")
     document = to_document(search.first, search, "a.toml")
-    assert (document["divergences"], document["fixed"][0]["cure"]) == ([], 'restart_after = "write"')
+    assert (document["divergences"], document["fixed"][0]["cure"]) == ([], 'server = "kept"')
 
 
 def test_php_sessions_in_a_container_get_their_own_volume() -> None:
@@ -98,8 +98,8 @@ def test_a_cure_corrects_the_cause() -> None:
     assert (recommended(search), search.best.cured[0].cause) == (["fixed_addresses = true"], Cause.ADDRESSES)
 
 
-def test_restarts_are_not_recommended_for_a_finding_that_comes_and_goes() -> None:
-    once = iter([divergence(Cause.ORDER)])
+def test_a_warm_up_is_not_recommended_for_a_finding_that_comes_and_goes() -> None:
+    once = iter([divergence(Cause.MEMORY)])
     search = searched(lambda _: result_of(next(once, False)))
     assert search.trials[0].verdict.startswith("proves nothing")
     assert recommended(search) == ["fixed_addresses = true"]
@@ -107,9 +107,9 @@ def test_restarts_are_not_recommended_for_a_finding_that_comes_and_goes() -> Non
 
 def test_a_combination_is_reduced_to_what_is_needed() -> None:
     def service(one: ServiceDescription) -> Result:
-        return result_of(not (one.fixed_addresses and one.restart_after == "request") and divergence(Cause.ORDER))
+        return result_of(not (one.fixed_addresses and one.is_kept) and divergence(Cause.ORDER))
 
-    assert recommended(searched(service)) == ["fixed_addresses = true", 'restart_after = "request"']
+    assert recommended(searched(service)) == ["fixed_addresses = true", 'server = "kept"']
 
 
 def test_findings_with_one_cause_share_their_trials_and_nothing_useless_is_recommended() -> None:
@@ -148,31 +148,41 @@ def test_a_trial_that_fails_or_stops_before_the_finding_proves_nothing() -> None
         return result
 
     verdicts = [trial.verdict for trial in searched(service).trials]
-    assert verdicts == ["did not help", "cannot be used: The service has exited.", "did not help"]
+    assert verdicts == ["cannot be used: The service has exited.", "did not help"]
 
 
 @pytest.mark.parametrize(
-    ("first", "before", "after", "verdict"),
+    ("before", "after", "verdict"),
     [
-        (PAGE, ("GET /", 200, "a b id-7", False), ("GET /", 200, "b a id-1", False), "helped"),
-        (PAGE, PAGE, ("GET /", 302, "hello", False), "gets status 302 instead of 200"),
-        (PAGE, ("GET /", 429, "hello", False), PAGE, "gets status 200 instead of 429"),
-        (PAGE, ("GET /", 200, "[milk]", False), ("GET /", 200, "[]", False), "lose data"),
-        (("POST /", 200, "", False), ("GET /", 200, "1 item", False), ("GET /", 200, "0 item", False), "lose data"),
-        (PAGE, ("POST /", 201, "id 2", True), ("POST /", 201, "id 1", True), "lose data"),
-        (PAGE, ("POST /", 200, "", True), ("POST /", 200, "", False), "no longer stores anything"),
-        (*(("GET /", 200, token * 8, False) for token in ("a1", "b2", "a1")), "same tokens again"),
+        (("GET /", 200, "id-7", False), ("GET /", 200, "id-1", False), "helped"),
+        (PAGE, ("GET /", 302, "hello", False), "gets status 302 instead of 200"),
+        (("GET /", 404, "", False), ("GET /", 502, "", False), "more requests fail"),
+        (("POST /", 200, "", True), ("POST /", 200, "", False), "no longer stores anything"),
     ],
 )
-def test_restarts_must_not_lose_data(first: Exchange, before: Exchange, after: Exchange, verdict: str) -> None:
+def test_a_cure_must_not_change_what_clients_get(before: Exchange, after: Exchange, verdict: str) -> None:
     def service(one: ServiceDescription) -> Result:
-        if one.restart_after == "request":
-            return result_of(exchanges=[first, after])
-        return result_of(divergence(Cause.MEMORY, step=2), exchanges=[first, before])
+        if one.fixed_addresses:
+            return result_of(exchanges=[PAGE, after])
+        return result_of(divergence(Cause.PROCESS, step=2), exchanges=[PAGE, before])
 
     search = searched(service)
-    assert dict(search.trials)['restart_after = "request"'].endswith(verdict)
+    assert dict(search.trials)["fixed_addresses = true"].endswith(verdict)
     assert bool(recommended(search)) == (verdict == "helped")
+
+
+@pytest.mark.parametrize("cause", [Cause.MEMORY, Cause.FIRST_REQUEST, Cause.BACKGROUND, Cause.UNFINISHED])
+def test_memory_and_late_work_are_cured_by_keeping_the_server(cause: Cause) -> None:
+    finding = divergence(cause)
+    assert proposed(finding)[-1] == 'server = "kept"'
+    assert proposed(finding, f'reads = ["/"]\n{SITE}')[-1] == 'server = "kept" and no `reads`'
+    assert set(proposed(finding, SITE.replace("replaceable", "kept"))) <= {"fixed_addresses = true"}
+
+
+def test_one_trial_of_a_kept_server_cures_memory_and_late_work() -> None:
+    findings = divergence(Cause.MEMORY), divergence(Cause.BACKGROUND, "/data/notes", 2)
+    search = searched(lambda one: result_of(*() if one.is_kept else findings))
+    assert (recommended(search), search.best.result.problems) == (['server = "kept"'], [])
 
 
 @pytest.mark.parametrize("logs_reads", [False, True])
@@ -228,10 +238,10 @@ def test_missing_state_covers_the_data_and_no_code(tmp_path: Path, written: str,
 
 
 def test_a_server_is_tried_with_one_worker_and_with_a_barrier() -> None:
-    text = 'name = "a"\nenvironment.WEB_CONCURRENCY = "4"\nhttp.socket = "/a"\n[[process]]\nname = "a"\nready = "/a"\n'
+    text = 'name = "a"\nserver = "replaceable"\nenvironment.WEB_CONCURRENCY = "4"\nhttp.socket = "/a"\n'
+    text += '[[process]]\nname = "a"\nready = "/a"\n'
     text += 'command = ["sh", "-c", "serve --workers=4 --port 80", "-w", "8"]'
-    worker, barrier, *horizons = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
-    assert horizons == [f"settle_s = {one}" for one in (5, 15, 60, 300)]
+    worker, barrier, _ = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
     assert worker.startswith('command = ["sh", "-c", "serve --workers=1 --port 80", "-w", "1"] under [[process]]')
     assert worker.endswith('WEB_CONCURRENCY = "1" under [environment]')
     assert barrier == 'barrier = "/" under [http]'

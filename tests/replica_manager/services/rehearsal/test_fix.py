@@ -40,8 +40,6 @@ PAGES = {
     "/models": lambda: sorted(range(30), key=lambda number: hash((id(sqlite3.Row) >> 12, number))),
     "/note": lambda: append("/data/notes"),
     "/notes": lambda: pathlib.Path("/data/notes").read_text(),
-    "/cached": functools.cache(lambda: read("/data/notes")),
-    "/edit": lambda: append("/data/notes") or PAGES["/cached"].cache_clear(),
     "/buy": lambda: CART.append("milk"),
     "/cart": lambda: CART,
     "/upload": lambda: append("/app/uploads/2027/a.txt"),
@@ -59,6 +57,7 @@ def app(request, start):
 """
 SITE = f"""\
 name = "curable"  # a comment
+server = "replaceable"
 state = ["/data"]
 
 [gunicorn]
@@ -109,16 +108,9 @@ def test_several_causes_are_named_once_and_fixed(site: Path) -> None:
 
 
 def test_without_fix_a_setting_is_only_recommended(site: Path) -> None:
-    (site / "service.toml").write_text(SITE.replace("[gunicorn]", "[gunicorn]\nrestart_on_rewind = false"))
-    status, report, changes = rehearse(site, "POST /edit, GET /cached, POST /edit, GET /cached")
+    status, report, changes = rehearse(site, "POST /buy, GET /cart")
     assert (status, causes(report["divergences"]), changes) == (1, ["state-in-memory"], {})
-    assert [one["key"] for one in report["recommended"]] == [["gunicorn", "restart_on_rewind"]]
-
-
-def test_data_in_memory_is_not_cured_by_forgetting_it(site: Path) -> None:
-    status, report, changes = rehearse(site, "POST /buy, GET /cart", "--fix")
-    assert (status, causes(report["divergences"]), changes) == (1, ["state-in-memory"], {})
-    assert any("the restarts lose data" in trial["verdict"] for trial in report["trials"])
+    assert [(one["key"], one["value"]) for one in report["recommended"]] == [(["server"], "kept")]
 
 
 def test_a_failed_request_changes_the_exit_code_only_on_demand(site: Path) -> None:
@@ -152,7 +144,7 @@ def test_a_container_gets_the_volumes_that_its_image_does_not_declare(tmp_path: 
         Volumes={"/data": {}},
     )
     container = '[container]\nimage = "docker-archive:app.tar"\n[postgresql]\ndatabase = "app"\n'
-    written_site(tmp_path, f'name = "boxed"\n{container}')
+    written_site(tmp_path, f'name = "boxed"\nserver = "replaceable"\n{container}')
     requests = "POST /login, GET /account, POST /insert, POST /insert, POST /upload, GET /project, GET /, GET /project"
     requests = "GET /project, POST /note, " + requests
     status, report, changes = rehearse(tmp_path, requests, "--fix")

@@ -11,7 +11,7 @@ from replica_manager.services.errors import ServiceError
 from replica_manager.services.rehearsal.settings import Setting, Table, replace_content, with_settings
 
 DROP = Setting(("replies", "drop_headers"), ("X-Runtime",), extends=True)
-RESTART = Setting(("restart_after",), "write")
+KEPT = Setting(("server",), "kept")
 FIXED = """\
 # The shop.
 name   = 'shop'  # short
@@ -21,7 +21,7 @@ state = [
 ]
 
 # The first server.
-+restart_after = "write"
++server = "kept"
 [[process]]
 name = "a"
 
@@ -29,11 +29,11 @@ name = "a"
 name = "b"
 
 # Its code.
-+restart_on_rewind = true
++replace_workers = true
 [[file]]
 content = '''
 [replies]
-restart_after = 1
+server = 1
 '''
 +
 +[replies]
@@ -44,7 +44,7 @@ restart_after = 1
 def test_only_the_lines_of_the_settings_are_added() -> None:
     text = "".join(line for line in FIXED.splitlines(keepends=True) if not line.startswith("+"))
     state = Setting(("state",), ("/data", "/uploads"), extends=True)
-    settings = [state, RESTART, Setting(("process", 1, "restart_on_rewind"), True), DROP]
+    settings = [state, KEPT, Setting(("process", 1, "replace_workers"), True), DROP]
     assert with_settings(text, settings) == with_settings(text, settings * 2) == FIXED.replace("+", "")
 
 
@@ -52,15 +52,15 @@ def test_only_the_lines_of_the_settings_are_added() -> None:
     "text",
     [
         'replies = { framing = ["git"] }\n',
-        'replies.framing = ["git"]\nrestart_after = "never"  # why\n',
+        'replies.framing = ["git"]\nserver = "replaceable"  # why\n',
         '[ "replies" ]\nframing = ["git"]',
         '[replies]\ndrop_headers = []\nframing = ["git"]',
     ],
 )
 def test_every_spelling_of_a_table_can_be_edited(text: str) -> None:
-    edited = with_settings(f'name = "a"\n{text}', [DROP, RESTART])
+    edited = with_settings(f'name = "a"\n{text}', [DROP, KEPT])
     replies = {"framing": ["git"], "drop_headers": ["X-Runtime"]}
-    assert tomllib.loads(edited) == {"name": "a", "restart_after": "write", "replies": replies}
+    assert tomllib.loads(edited) == {"name": "a", "server": "kept", "replies": replies}
     assert edited.count("# why") == text.count("# why")
 
 
@@ -94,3 +94,8 @@ def test_a_file_keeps_its_mode_and_its_link_and_a_concurrent_edit(tmp_path: Path
 def test_a_table_is_added_after_a_last_line_without_an_end() -> None:
     edited = with_settings('[[daemon]]\nname = "a"', [Setting(("daemon",), Table((("name", "b"),)), extends=True)])
     assert edited.split() == ["[[daemon]]", "name", "=", '"a"', "[[daemon]]", "name", "=", '"b"']
+
+
+def test_a_key_is_removed_with_all_its_lines() -> None:
+    text = 'name = "a"\nreads = [\n  "/",  # all\n]\nstate = []\n'
+    assert with_settings(text, [Setting(("reads",), None)] * 2) == 'name = "a"\nstate = []\n'
