@@ -48,10 +48,6 @@ class Parked(RequestFailed):
     """Raised when a request waits for the answer to an outside call. It is undone, and executed again with that."""
 
 
-class WriteRefused(RequestFailed):
-    """Raised when a request has written to a file that the service's start had changed, since that change is undone."""
-
-
 class UnreplicatedWrite(WorkerCrashed):
     """Raised when a request has written data outside the stores. No trace of that is left, except in memory."""
 

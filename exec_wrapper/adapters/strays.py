@@ -2,8 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.wire import STRAY_CHANGE, Notice
@@ -24,29 +23,12 @@ class Strays:
         self._notify = notify
         self._writer = _UNKNOWN
         self._expected_until_s = 0.0
-        self._is_in_block = False
         self._checked_s = 0.0
 
     @property
     def are_expected(self) -> bool:
         """Whether there has been one recently."""
         return time.monotonic() < self._expected_until_s
-
-    def expect(self) -> None:
-        """Take precautions from now on."""
-        self._expected_until_s = time.monotonic() + MEMORY_S
-        self._shim.hold_timers(self._is_in_block)
-
-    @contextmanager
-    def held(self) -> Iterator[None]:
-        """Once stray changes are expected, have the application's timers fire after the block."""
-        self._is_in_block = True
-        self._shim.hold_timers(self.are_expected)
-        try:
-            yield
-        finally:
-            self._is_in_block = False
-            self._shim.hold_timers(False)
 
     def is_check_due(self) -> bool:
         """Return whether an idle adapter should examine the stores now."""
@@ -55,11 +37,9 @@ class Strays:
         self._checked_s = time.monotonic()
         return True
 
-    def remember_writer(self) -> bool:
-        """Return whether the shim has seen a stray write since the last call."""
-        writer = self._shim.take_stray_writer()
-        self._writer = writer or self._writer
-        return writer is not None
+    def remember_writer(self) -> None:
+        """Note the process whose stray write the shim has seen, for the next report."""
+        self._writer = self._shim.take_stray_writer() or self._writer
 
     def report(self, places: str) -> None:
         """Report a change that is being undone. `places` names its files or rows.
@@ -67,7 +47,7 @@ class Strays:
         A repetition is reported too, because the operator may have acknowledged the last one.
         """
         self.remember_writer()
-        self.expect()
+        self._expected_until_s = time.monotonic() + MEMORY_S
         text = f"{self._writer} changed {places}"
         _logger.warning("undoing a stray change: %s", text)
         self._notify(Notice(STRAY_CHANGE, text))

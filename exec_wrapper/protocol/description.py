@@ -9,7 +9,7 @@ container, and a user is `USER` or `USER:GROUP`, by name or number. Addresses an
 """
 
 import json
-from dataclasses import asdict, dataclass, field, fields, is_dataclass
+from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from types import UnionType
 from typing import Any, get_args, get_origin, get_type_hints
@@ -18,14 +18,12 @@ from exec_wrapper.errors import UsageError
 
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
 CONTAINER_ROOT = "/srv/container"
-SETTLE_VARIABLE = "SPARE_SETTLE_MS"
-"""Replaces `Description.settle_ms`, so that a rehearsal can look at the timers of any service."""
+KEEPS_SERVER_VARIABLE = "SPARE_KEEPS_SERVER"
+"""If set, the server is kept, so that a rehearsal can look at the timers of a replaceable one."""
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"
 """Set for the `prepare_command` of a database that starts from its former data directory."""
-SETTLE_S = 5
-"""The value of `settle_s` in a new description, and its default with `[node]` or a Go server."""
 ANY_HOST = "*"
 """The `url` of a rule for calls to any public host."""
 STOP_GRACE_S = 10
@@ -69,14 +67,10 @@ class Process:
     """Whether the process loads the shim, which supplies the agreed time and random stream."""
     is_database: bool = False
     """A database runs whenever the stores are open. The other processes are restarted after a crash or timeout."""
-    restart_on_rewind: bool = False
-    """The process caches state, so it is restarted after a rewind and after updates were applied."""
     replace_workers: bool = False
-    """Its child processes cache state and it respawns them quickly, so only they are killed in those cases."""
-    preloads_application: bool = False
-    """With `replace_workers`: the process itself may cache data, so it is restarted after a snapshot is loaded."""
+    """It touches no store, and respawns its children. After an undo or an update, only those are killed."""
     is_stateless: bool = False
-    """It only passes requests on, so it keeps running when the other processes are replaced after an outside call."""
+    """It only passes requests on, so it keeps running when the other processes are replaced."""
     caches_only_files: bool = False
     """With `replace_workers`: its workers keep no rows between requests, so a lane's survive a write to a database."""
     root: str = ""
@@ -290,8 +284,6 @@ class Description:
     """When a request fills a disk, the files that it has changed here are deleted. No store is one of these."""
     disk_mib: int = 2048
     """No request may write more, even in a container, whose disk has no size."""
-    restart_after: str = "never"
-    """With "write" or "request", processes are also restarted as after a rewind when such a request has ended."""
     dropped_headers: list[str] = field(default_factory=list)
     """Names of headers that are removed from the service's replies."""
     framings: list[str] = field(default_factory=list)
@@ -312,24 +304,16 @@ class Description:
     secret_environment: dict[str, str] = field(default_factory=dict)
     """Variables for all but the databases. Each has the name of the file in `secrets_directory` with its value."""
     secrets_directory: str = "/etc/spare/secrets"
-    restart_after_warm_up: bool = True
-    """Whether undoing the writes of the warm-up restarts the processes that cache state, as any other undo does."""
     steps_before_application: list[Step] = field(default_factory=list)
     """Run at the build, when only the databases have started."""
     fixed_addresses: bool = False
     """The application and the commands run without address randomization."""
-    agreed_monotonic_clock: bool = False
-    """The application's monotonic clock is set from the agreed time of each request."""
     daemons: list[Process] = field(default_factory=list)
     """Lasting background processes, which run only inside ordered requests. None has an address to wait for."""
-    settle_ms: int | None = None
-    """If set, the application runs under the supervisor, and this much of its time passes after each reply."""
-    stray_changes: str = "undo"
-    """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
     go_programs: list[GoProgram] = field(default_factory=list)
     """The setup finds these."""
     keeps_server: bool = False
-    """The one process that is no database runs like a daemon, and its memory is state."""
+    """The processes that are no databases run like a daemon, and their memory is state."""
     https_address: str = ""
     """If set, it replaces `http_address` for a request whose client has used HTTPS. It speaks plain HTTP too."""
     excluded_paths: list[str] = field(default_factory=list)
@@ -397,8 +381,6 @@ def _convert(value: Any, wanted: Any, where: str) -> Any:
 
 
 def _convert_record(value: dict[str, Any], record: Any, where: str) -> Any:
-    unknown = sorted(set(value) - {member.name for member in fields(record)})
-    if unknown:
-        raise TypeError(f"{where} has the unknown key {unknown[0]!r}")
+    """The host also reads the images of earlier releases, whose further keys only their own code needs."""
     types = get_type_hints(record)
-    return record(**{key: _convert(item, types[key], f"{where}.{key}") for key, item in value.items()})
+    return record(**{key: _convert(item, types[key], f"{where}.{key}") for key, item in value.items() if key in types})

@@ -26,9 +26,6 @@ RUN, RESUME, RESTART, RESET = "run", "resume", "restart", "reset"
 """A kept server's name and job, and the job's arguments. `RUN` lets its time pass, and has the status 202 if more work
 is due. `RESUME` also ends the pause after `RESTART_JOB`. `RESTART` stops it gracefully, and `RESET` kills it; the next
 request then starts it."""
-FUTURE_JOB = "(future)"
-"""A job for a rehearsal: its update is what the application's timers would write within a day. With the argument
-`stop`, that includes its graceful stop. The reply names a process that has written."""
 OUTBOX = "outbox"
 """Its name is `list`, `retry` or `delete`, and its arguments are ids; see `outside.outbox.Outbox.operate`."""
 LOSSES, REPORT, ACKNOWLEDGE = "losses", "report", "acknowledge"

@@ -354,10 +354,6 @@ class ServiceState:
         self._read_changes(self._names)
         return join_updates({name: change.update for name, change in self._rejected.items()})
 
-    def stray_updates(self) -> dict[str, bytes]:
-        """Return the changes for which `check_unchanged` has raised, by store. Call this before `discard`."""
-        return {name: change.update for name, change in self._rejected.items()}
-
     def read_early(self) -> bool:
         """Read the stores' changes ahead of `capture`, and return whether there are any.
 

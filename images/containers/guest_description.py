@@ -24,7 +24,6 @@ def application(container: Container) -> guest.Process:
         working_directory=container.directory or "/",
         ready_address=f"tcp:127.0.0.1:{container.port}",
         stop_signal=container.stop_signal,
-        restart_on_rewind=container.restart_on_rewind,
         root=CONTAINER_ROOT,
     )
 

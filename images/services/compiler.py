@@ -242,10 +242,8 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         database_server(kind, database, service.release, service.container is not None)
         for kind, database in sql_databases(service).items()
     ]
-    restarts_often = service.restart_after != "never" or bool(service.outside and not service.reads)
+    restarts_often = service.outside and not service.reads
     application = [*_own_processes(service), *(map(_forking, web.processes) if restarts_often else web.processes)]
-    if service.restart_after != "never":
-        application = [_restartable(process) for process in application]
     directories = state_directories(service)
     own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
     own_steps = [] if service.container else [own_state]  # A container's volumes keep their owners.
@@ -275,12 +273,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         disk_mib=service.disk_mib,
         dropped_headers=[*web.dropped_headers, *service.replies.drop_headers],
         framings=list(service.replies.framing),
-        restart_after=service.restart_after,
-        restart_after_warm_up=service.restart_after_warm_up,
         fixed_addresses=service.fixed_addresses,
-        agreed_monotonic_clock=service.agreed_monotonic_clock,
-        stray_changes=service.stray_changes,
-        settle_ms=service.horizon_s and service.horizon_s * 1000,
         keeps_server=service.is_kept,
         has_own_network=True,
         excluded_paths=[] if service.container else _outside_of(directories, service.state_exclude),
@@ -319,15 +312,10 @@ def _with_redis(description: guest.Description, preset: Redis, release: str) -> 
     )
 
 
-def _restartable(process: guest.Process) -> guest.Process:
-    """Return the process set up so that the adapter can clear its memory, by replacing its workers or restarting it."""
-    return process if process.replace_workers or process.is_stateless else replace(process, restart_on_rewind=True)
-
-
 def _forking(process: guest.Process) -> guest.Process:
     """Keep the first process of a preset's server through frequent restarts, if it cannot remember any state."""
     is_forking = not process.root and process.command[0] in _FORKING_SERVERS
-    return replace(process, restart_on_rewind=False, replace_workers=True) if is_forking else process
+    return replace(process, replace_workers=True) if is_forking else process
 
 
 def read_prefixes(service: ServiceDescription) -> list[str]:
@@ -339,7 +327,7 @@ def read_prefixes(service: ServiceDescription) -> list[str]:
 def executes_groups(service: ServiceDescription) -> bool:
     """Return whether writes may be grouped: nothing must happen between two, and no read may look like one."""
     has_similar_reads = any(prefix.encode().startswith(groups.METHODS) for prefix in read_prefixes(service))
-    return not (service.served_database or has_similar_reads or service.is_kept) and service.restart_after == "never"
+    return not (service.served_database or has_similar_reads or service.is_kept)
 
 
 def database_server(
@@ -490,7 +478,6 @@ def _recipe_files(file: File, directory: Path) -> Iterator[RecipeFile]:
 def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
     for process in service.process:
         has_unix_socket, user = process.ready.startswith("/"), process.user or SERVICE_USER
-        restarts = not process.replace_workers if process.restart_on_rewind is None else process.restart_on_rewind
         yield guest.Process(
             name=process.name,
             command=process.command,
@@ -499,7 +486,6 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
             directories=[guest.Directory(os.path.dirname(process.ready), user)] if has_unix_socket else [],
             prepare_command=["rm", "-f", process.ready] if has_unix_socket else [],
             ready_address=socket_address(process.ready),
-            restart_on_rewind=restarts,
             replace_workers=process.replace_workers,
             preload=process.preload,
         )

@@ -85,5 +85,4 @@ def process(java: Java, memory_mib: int) -> Process:
         directories=[Directory(TOMCAT_WORK, SERVICE_USER)] if java.war else [],
         prepare_command=["sh", "-ec", _DEPLOY, "deploy", java.war, name] if java.war else [],
         ready_address=f"tcp:127.0.0.1:{java.port}",
-        restart_on_rewind=java.restart_on_rewind,
     )

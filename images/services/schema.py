@@ -10,8 +10,6 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
 
-from exec_wrapper.protocol import description
-
 DESCRIPTION_FILE: Final = "service.toml"
 SENDMAIL_PROGRAM: Final = "/usr/local/lib/spare-sendmail"
 """Puts a mail into the outbox, even in an image that has another `sendmail`."""
@@ -22,7 +20,6 @@ SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
 """The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
-SETTLE_S: Final = description.SETTLE_S
 
 
 def _text(pattern: str, description: str) -> Meta:
@@ -115,8 +112,6 @@ class Gunicorn(Struct, frozen=True):
     deny: list[Line] = []
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
-    restart_on_rewind: bool = True
-    """Whether the application restarts after a rewind and after applied updates. False declares it caches no state."""
 
 
 class Asgi(Gunicorn, frozen=True):
@@ -132,8 +127,6 @@ class Perl(Struct, frozen=True):
     deny: list[Line] = []
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
-    restart_on_rewind: bool = True
-    """As in `Gunicorn`."""
 
 
 class Rack(Struct, frozen=True):
@@ -154,8 +147,6 @@ class Node(Struct, frozen=True):
     directory: GuestDirectory
     arguments: list[Line] = []
     port: Annotated[int, Meta(ge=1024, le=65535)] = 3000
-    restart_on_rewind: bool = True
-    """As in `Gunicorn`."""
     lock: Line | None = None
     """A `package-lock.json` next to the description. Its packages are installed in `directory`."""
 
@@ -175,8 +166,6 @@ class Java(Struct, frozen=True):
     """Jar files for Tomcat's common class loader."""
     directory: GuestDirectory = "/"
     port: Annotated[int, Meta(ge=1024, le=65535)] = 8080
-    restart_on_rewind: bool = True
-    """As in `Gunicorn`."""
 
 
 class Apache(Struct, frozen=True):
@@ -192,7 +181,6 @@ class Apache(Struct, frozen=True):
     """Additional directives for the virtual host."""
     server_config: str = ""
     """Additional directives that Apache accepts only outside a virtual host."""
-    restart_on_rewind: bool = True
 
 
 class Container(Struct, frozen=True):
@@ -215,8 +203,6 @@ class Container(Struct, frozen=True):
     port: Port | None = None
     barrier: Target | None = None
     """As in `Http`."""
-    restart_on_rewind: bool = True
-    """As in `Gunicorn`."""
     hosts: list[HostName] = []
     """Further names for 127.0.0.1."""
     migrate: list[list[Argument]] = []
@@ -309,10 +295,8 @@ class Process(Struct, frozen=True):
     user: Account | None = None
     """If None, it is `SERVICE_USER`, or the user of `[container]`."""
     directory: GuestDirectory | None = None
-    restart_on_rewind: bool | None = None
-    """As in `Gunicorn`. If None, it is True unless `replace_workers` is set."""
     replace_workers: bool = False
-    """In the same cases, kill only its child processes, which it then respawns."""
+    """Declares that it touches no store and respawns its children, so only those are replaced after an undo."""
     preload: bool = True
     """Whether it gets the shim. Without it, the process must not use the time or random numbers."""
 
@@ -494,8 +478,6 @@ class ServiceDescription(Struct, frozen=True):
     node: Node | None = None
     apache: Apache | None = None
     replies: Replies = Replies()
-    restart_after: Literal["never", "write", "request"] = "never"
-    """After these requests the application starts again, so that its counters and caches do not affect the next."""
     mail: Mail | None = None
     outside: list[Outside] = []
     redis: Redis | None = None
@@ -505,29 +487,25 @@ class ServiceDescription(Struct, frozen=True):
     """Environment variables whose values are secrets, each with the name of its file in `secrets/`."""
     state_exclude: list[PathPattern] = []
     """Paths that requests may write to, and that are not replicated. `*` stands for any part of one name."""
-    restart_after_warm_up: bool = True
-    """If False, processes that cache state keep running when the writes of the warm-up are undone."""
     asgi: Asgi | None = None
     psgi: Perl | None = None
     mojolicious: Perl | None = None
     fixed_addresses: bool = False
     """Switches address randomization off for the application, which weakens the diversity of the replicas."""
-    agreed_monotonic_clock: bool = False
-    """Sets the application's monotonic clock from the agreed time of each request. It may then step back."""
     java: Java | None = None
     nfs: Nfs | None = None
     daemon: list[Daemon] = []
-    stray_changes: Literal["undo", "refuse"] = "refuse"
-    """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
-    settle_s: Annotated[int, Meta(ge=0, le=300)] | None = None
-    """This much of the application's time passes at once after each reply. Its writes belong to that request."""
-    server: Literal["replaceable", "kept"] = "replaceable"
-    """The memory and the timers of a kept server are state, and every domain executes it."""
+    server: Literal["replaceable", "kept"] | None = None
+    """The memory and the timers of a kept server are state, and every domain executes it. If None, see `is_kept`."""
 
     @property
     def is_kept(self) -> bool:
-        """Whether the service has a kept server."""
-        return self.server == "kept"
+        """Whether the service has a kept server. That is the default unless it is known to remember nothing."""
+        if self.server is not None:
+            return self.server == "kept"
+        if self.served_database or self.nfs or self.reads:
+            return False
+        return not (self.php or self.apache) or bool(self.process or self.daemon)
 
     @property
     def variable_owners(self) -> dict[tuple[str | int, ...], ServiceDescription | Daemon]:
@@ -548,13 +526,6 @@ class ServiceDescription(Struct, frozen=True):
     def served_database(self) -> str | None:
         """The name of the database and of its owner, if the service speaks PostgreSQL's protocol instead of HTTP."""
         return self.postgresql.database if self.postgresql is not None and self.postgresql.serve else None
-
-    @property
-    def horizon_s(self) -> int | None:
-        """`settle_s`, or its default. None if the application runs on the real clock, or is kept."""
-        if self.is_kept:
-            return None
-        return (SETTLE_S if self.node and self.settle_s is None else self.settle_s) or None
 
     @property
     def has_daemons(self) -> bool:

@@ -397,7 +397,6 @@ def rack_tier(service: ServiceDescription, rack: Rack) -> WebTier:
         working_directory=rack.directory,
         directories=[SOCKETS],
         ready_address=f"unix:{WORKER_SOCKET}",
-        restart_on_rewind=True,
     )
     directives = [
         f"root {rack.directory.rstrip('/')}/public;",
@@ -472,7 +471,6 @@ def _behind_nginx(
         working_directory=preset.directory,
         directories=[SOCKETS],
         ready_address=f"unix:{WORKER_SOCKET}",
-        restart_on_rewind=preset.restart_on_rewind,
     )
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
@@ -505,7 +503,6 @@ def node_tier(node: Node) -> WebTier:
         user=SERVICE_USER,
         working_directory=node.directory,
         ready_address=address,
-        restart_on_rewind=node.restart_on_rewind,
     )
     environment = {"NODE_ENV": "production", "PORT": str(node.port), "NO_UPDATE_NOTIFIER": "1"}
     return WebTier(address, Barrier(address), ("nodejs",), (process,), environment=environment)
@@ -611,7 +608,6 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
         directories=[_RUN],
         prepare_command=["rm", "-f", f"{_RUN.path}/apache.pid"],
         ready_address=f"tcp:{_ADDRESS}",
-        restart_on_rewind=apache.restart_on_rewind,
     )
     return WebTier(
         address=f"tcp:{_ADDRESS}",

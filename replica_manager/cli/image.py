@@ -43,7 +43,8 @@ lazy from replica_manager.hypervisor.lxc.container_disk import base_of_container
 lazy from replica_manager.hypervisor.qemu.disk_overlay import backing_file
 lazy from replica_manager.protocol.control_errors import ControlUnavailable
 lazy from replica_manager.server.domains.disks import DomainStorage
-lazy from replica_manager.services.site import open_site
+lazy from replica_manager.services.description_check import check_description
+lazy from replica_manager.services.site import description_path, open_site
 lazy from replica_manager.services.verdict import Verdict
 
 DEFAULT_DIRECTORY = LOCAL / "images"
@@ -105,6 +106,9 @@ def build(
     else:
         catalog = site_catalog(settings, directory, place)
         site = open_site(place, catalog, settings.cell_files)
+        if isinstance(place, Path):
+            for finding in check_description(path := description_path(place)):
+                click.echo(finding.render(str(path)), err=True)
         built = site.build(catalog, ProgressLine().show, is_refresh=refresh, show_verdict=show_verdict)
     if output == "json":
         print_json({"image": _document(built), "verdict": verdicts[0] if verdicts else None})

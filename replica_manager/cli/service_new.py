@@ -27,6 +27,16 @@ class _Source(click.Choice[str]):
         return f"Name a compose file, a container image, or one of {', '.join(self.choices)}."
 
 
+_KEPT = (
+    "\nThe server is kept, with its memory and its timers: four replicas execute each request.\n"
+    'If it remembers nothing between requests, two suffice: write server = "replaceable" in service.toml.'
+)
+_REPLACEABLE = (
+    "\nThe server is replaceable: two replicas execute each request.\n"
+    'If it needs its memory or has timers, four must: write server = "kept" in service.toml, without `reads`.'
+)
+
+
 @click.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @click.option(
@@ -113,6 +123,8 @@ def _announce(directory: Path, site: NewSite, connect: list[str], placement: Pla
         click.echo(f"created {path}")
     for path in site.missing_secrets:
         click.echo(f"missing {path}: write the API key or password into this file")
+    if site.keeps_server is not None:
+        click.echo(_KEPT if site.keeps_server else _REPLACEABLE)
     steps = [f"cd {shlex.quote(str(directory))}", "spare image build ."]
     if placement:  # Unlike an example, this application has never run in a cell.
         steps.append("spare service rehearse --listen 127.0.0.1:18150  # use the site there, then press Ctrl-C")

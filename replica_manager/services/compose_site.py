@@ -22,7 +22,7 @@ from images.containers.dockerfile import Context
 from images.containers.fetch import open_container
 from images.errors import ImageError, RecipeInvalid
 from images.progress import Report
-from images.services.schema import DESCRIPTION_FILE, SETTLE_S, ServiceDescription
+from images.services.schema import DESCRIPTION_FILE, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from replica_manager.config.schema import HypervisorSection
 from replica_manager.services import container_programs
@@ -124,7 +124,8 @@ def create_compose_site(
         undo.pop_all()
     add_file_imports(draft)
     report = _report(draft, origin) + f"{verdict.render()}\n\n"
-    return NewSite(files, draft.description["url"], has_gateway="gateway" in settings), report
+    site = NewSite(files, draft.description["url"], has_gateway="gateway" in settings, keeps_server=service.is_kept)
+    return site, report
 
 
 def _refuse_exposed_files(draft: Draft, service: ServiceDescription, directory: Path) -> None:
@@ -229,7 +230,7 @@ def _make_directory(directory: Path, mode: int, undo: ExitStack) -> None:
 
 def _write_site(directory: Path, draft: Draft, cell: str, undo: ExitStack) -> tuple[Path, ...]:
     description, secrets = draft.description, directory / SECRETS_DIRECTORY_NAME
-    description = description | {"settle_s": SETTLE_S}
+    description = dict(description)
     description["container"] = description["container"] | {"daemons": True}
     contents = {directory / DESCRIPTION_FILE: render(description).encode(), directory / CELL_FILE: cell.encode()}
     contents |= {secrets / file: content for file, content in draft.passwords.files.items()}

@@ -51,6 +51,7 @@ from replica_manager.config.findings import ConfigError, Finding, Report, did_yo
 from replica_manager.config.loader import parse, read_text
 from replica_manager.config.positions import KeyPath
 from replica_manager.services.container_check import check_container, check_signal
+from replica_manager.services.former_keys import without_former_keys
 from replica_manager.services.outside_check import check_outside
 
 CELL_FILE: Final = "spare.toml"
@@ -78,10 +79,8 @@ _SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
 _NOT_WITH_SERVE: Final = (
     *WEB_SECTIONS,
     *("mariadb", "redis", "process", "worker", "daemon", "mail", "outside", "replies"),
-    *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
-    *("fixed_addresses", "agreed_monotonic_clock", "stray_changes", "settle_s", "server"),
+    *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "fixed_addresses", "server"),
 )
-_NOT_WITH_KEPT: Final = ("reads", "restart_after", "settle_s")
 _WITH_NFS: Final = ("name", "summary", "release", "memory_mib", "disk_mib", "secrets", "nfs")
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
@@ -112,7 +111,7 @@ def _examine(path: Path, edited: str | None = None) -> tuple[ServiceDescription 
     values, report = parse(read_text(path) if edited is None else edited)
     if report.findings:
         return None, report.findings
-    service = decode_as(ServiceDescription, values, report)
+    service = decode_as(ServiceDescription, without_former_keys(values, report), report)
     if service.nfs is None:
         _check_wrapped(service, path, report)
     else:
@@ -407,12 +406,9 @@ def _check_daemons(service: ServiceDescription, report: Report) -> None:
 
 
 def _check_kept(service: ServiceDescription, report: Report) -> None:
-    if not service.is_kept:
-        return
-    hint = 'remove it, or write server = "replaceable"'
-    for key in _NOT_WITH_KEPT:
-        if report.is_given((key,)):
-            report.error((key,), 'cannot be combined with server = "kept"', hint, uses=(("server",),))
+    if service.is_kept and service.reads:
+        hint = 'remove it, or write server = "replaceable"'
+        report.error(("reads",), 'cannot be combined with server = "kept"', hint, uses=(("server",),))
 
 
 def _check_reads(service: ServiceDescription, report: Report) -> None:
@@ -425,8 +421,6 @@ def _check_reads(service: ServiceDescription, report: Report) -> None:
         if getattr(service, name) is not None:
             message = f"cannot be combined with [{name}], because lanes cannot share its TCP port"
             report.error(("reads",), message, "remove `reads`")
-    if service.restart_after != "never":
-        report.error(("restart_after",), "cannot be combined with `reads`", "remove one of the two settings")
     processes = list(enumerate(service.process))
     sockets: dict[KeyPath, str] = {("process", index, "ready"): process.ready for index, process in processes}
     for path, socket in sockets.items():

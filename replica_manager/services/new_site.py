@@ -13,16 +13,13 @@ from exec_wrapper.errors import UsageError
 from exec_wrapper.stores.sql_servers import locale_name
 from images.services.compiler import source_files
 from images.services.gateway import GATEWAY_DIRECTORY_NAME, SIGNING_KEY, public_keys, secret_names
-from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, SETTLE_S, TEMPLATES
+from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, TEMPLATES
 from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
 from replica_manager.config.byzantine_rules import POSTGRES_CLIENT, REQUEST_BYTES_LIMIT
 from replica_manager.services.description_check import CELL_FILE, load_description
 from replica_manager.services.errors import ServiceError
 from replica_manager.system.manual import locate_pages
 
-_SETTLE: Final = (
-    f"# What its timers save within this time after a reply belongs to that request.\nsettle_s = {SETTLE_S}"
-)
 _CELL_NAME_CHARACTERS_MAX: Final = 24
 POSTGRES_PORT: Final = 6432
 """In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
@@ -141,6 +138,8 @@ class NewSite:
     """The API keys and passwords that the operator must provide for the gateway."""
     has_gateway: bool = False
     """Whether `spare deploy` starts a gateway at `url`, so that `proxy_command` is not needed."""
+    keeps_server: bool | None = None
+    """None if the service is a database or a file server."""
 
     @property
     def proxy_command(self) -> str:
@@ -181,8 +180,6 @@ def create_site(
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
     description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
-    if not client:
-        description = re.sub(r"(?m)^name = .*", f"\\g<0>\n{_SETTLE}", description, count=1)
     if url and not client:
         description = _with_url(description, url)
     if locale is not None:
@@ -209,7 +206,9 @@ def create_site(
     if service.has_rules:
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
-    return NewSite((*contents, *generated), url or service.url, missing, has_gateway)
+    return NewSite(
+        (*contents, *generated), url or service.url, missing, has_gateway, None if client else service.is_kept
+    )
 
 
 def with_swap(text: str, memory_mib: int) -> str:

@@ -334,8 +334,7 @@ class Daemons:
         while (launch := parking.parked_launch(description, index)) is None:
             if time.monotonic() > deadline_s:
                 raise JobFailed("the container has not started it as it did during the build")
-            with self._service.paced():
-                time.sleep(_LAUNCH_PAUSE_S)
+            time.sleep(_LAUNCH_PAUSE_S)
         return launch
 
 

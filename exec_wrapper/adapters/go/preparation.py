@@ -16,7 +16,7 @@ from exec_wrapper.adapters.go.binary import Data, Unrecognized, mapped, release_
 from exec_wrapper.adapters.go.patching import check_release, is_patched, patch
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, UNSUPPORTED, ignores_preloading
-from exec_wrapper.protocol.description import SETTLE_S, Command, Description, GoProgram, Process
+from exec_wrapper.protocol.description import Command, Description, GoProgram, Process
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.stores.files.selection import selections
 
@@ -71,10 +71,12 @@ def prepare_programs(
     commands = [*description.commands, *(worker.command for worker in description.workers)]
     wanted = {*servers, *(os.path.realpath(program_of(command)) for command in commands)}
     container = description.container
-    has_virtual_clock = description.settle_ms is not None or description.keeps_server
+    has_virtual_clock = description.keeps_server
     for name in [command.name for command in commands if is_go(program_of(command))]:
         if not servers and not has_virtual_clock:
-            _notes.warning("warning: %s is a Go program, whose results differ between replicas; set settle_s", name)
+            _notes.warning("warning: %s is a Go program, whose results differ between replicas", name)
+    if servers and not description.keeps_server:
+        raise StartFailed('a Go server is never idle by itself, so it cannot be replaceable; write server = "kept"')
     wanted.update(os.path.realpath(program_of(daemon)) for daemon in description.daemons)
     has_daemons = bool(description.daemons or (container and container.runs_daemons and container.lasting))
     if not (servers or has_daemons or has_virtual_clock):
@@ -95,13 +97,7 @@ def prepare_programs(
     for program in programs:
         digests = (program.path, program.release, program.original_digest[:12], program.digest[:12])
         _notes.warning("note: changed the generator in the image's copy of %s (%s), from SHA-256 %s to %s", *digests)
-    if not servers or description.keeps_server:
-        return replace(description, go_programs=programs)
-    if description.settle_ms is None:
-        _notes.warning("note: a Go server needs the virtual clock, so the image has settle_s = %d", SETTLE_S)
-    settle_ms = description.settle_ms or SETTLE_S * 1000
-    # In a lane, the supervisor would not notice a refused write.
-    return replace(description, go_programs=programs, settle_ms=settle_ms, read_prefixes=[])
+    return replace(description, go_programs=programs)
 
 
 def _large_programs(tree: Tree) -> Iterator[str]:

@@ -12,7 +12,7 @@ from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.losses import LossNotices
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.protocol import http_messages as http
-from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, SETTLE_VARIABLE, Description
+from exec_wrapper.protocol.description import KEEPS_SERVER_VARIABLE, NO_READS_VARIABLE, OUTSIDE_STORE, Description
 from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.outside_messages import MESSAGE_START
 from exec_wrapper.protocol.wire import Notice
@@ -26,8 +26,8 @@ class GenericAdapter:
 
     def __init__(self, description: Description) -> None:
         """Start the service with its durable state, and warm it up."""
-        if SETTLE_VARIABLE in os.environ:
-            description = replace(description, settle_ms=int(os.environ[SETTLE_VARIABLE]))
+        if KEEPS_SERVER_VARIABLE in os.environ:
+            description = replace(description, keeps_server=True, read_prefixes=[])
         self.service, self.version, self.state_format = description.name, description.version, description.state_format
         upkeep = self._upkeep = Upkeep(description, clients=None)
         runner = self._runner = Runner(upkeep)
@@ -41,7 +41,7 @@ class GenericAdapter:
         self.take_state, self.set_state = upkeep.take_state, upkeep.set_state
         self.cursor, self.sync_before, self.check_disk = upkeep.cursor, upkeep.sync_before, upkeep.check_disk
         self.use_notice_sender = upkeep.use_notice_sender
-        self._losses = LossNotices(cast(OutsideStore, self._state.stores[OUTSIDE_STORE]), description.stray_changes)
+        self._losses = LossNotices(cast(OutsideStore, self._state.stores[OUTSIDE_STORE]))
         try:
             upkeep.start()
         except BaseException:
@@ -71,11 +71,12 @@ class GenericAdapter:
     def begin_reads(self) -> None:
         """See `ConcurrentReader`. The stores stay read-only until another method needs them."""
         self._runner.last_write = None
-        if not self._upkeep.lanes.is_read_only and self._upkeep.lanes.is_usable:
-            with self._upkeep.strays.held():
-                self._upkeep.prepare_service()
-                self._upkeep.begin_request(RequestContext(self.cursor(), 0, bytes(32)))
-                self._upkeep.lanes.prevent_writes()
+        if self._upkeep.lanes.is_read_only or not self._upkeep.lanes.is_usable:
+            return
+        self._upkeep.prepare_service()
+        if self._service.is_application_running():  # Otherwise its start writes, and must be ordered.
+            self._upkeep.begin_request(RequestContext(self.cursor(), 0, bytes(32)))
+            self._upkeep.lanes.prevent_writes()
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
         """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""

@@ -19,7 +19,6 @@ from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.exchange import accepts_connections
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.process_table import descendants, inspect, kill_all, open_paths
-from exec_wrapper.adapters.http.settling import Settling
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Process
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 
@@ -33,10 +32,8 @@ _logger = logging.getLogger(NOTES_LOGGER)
 class ServiceProcess:
     """One long-running process with its descendants."""
 
-    def __init__(self, spec: Process, launcher: Launcher, tag: int = 0, settling: Settling | None = None) -> None:
-        """With `settling`, it runs on that clock. The caller must let time pass while it starts and stops."""
+    def __init__(self, spec: Process, launcher: Launcher, tag: int = 0) -> None:
         self.spec = spec
-        self._settling = settling
         self.launch: Launch | None = None
         """If set, this is started instead of the command."""
         self.is_stale = False
@@ -73,11 +70,10 @@ class ServiceProcess:
         """
         spec, launcher, self.is_stale = self.spec, self._launcher, False
         self.prepare(keeps_data)
-        supervisor = self._settling.supervisor if self._settling else None
         if self.launch is None:
-            self._child = launcher.spawn(spec, spec.command, spec.preload, self._tag, self._stop_signal, supervisor)
+            self._child = launcher.spawn(spec, spec.command, spec.preload, self._tag, self._stop_signal)
         else:
-            self._child = launcher.repeat(spec, self.launch, self._tag, supervisor)
+            self._child = launcher.repeat(spec, self.launch, self._tag)
         deadline_s = time.monotonic() + spec.ready_timeout_ms / 1000
         report_s = time.monotonic() + _REPORT_S
         while not self._is_ready():

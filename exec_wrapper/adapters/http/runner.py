@@ -12,7 +12,6 @@ are ordered as one request, the *envelope*.
 import hashlib
 import json
 import logging
-import os
 import re
 import threading
 import time
@@ -35,10 +34,8 @@ from exec_wrapper.adapters.workers.workers import Workers, operate_dead_jobs
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import OUTSIDE_STORE
-from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import (
     EXIT_STATUS_HEADER,
-    FUTURE_JOB,
     JOB,
     PREFIX,
     RESTART_JOB,
@@ -61,19 +58,12 @@ from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.redis.protocol import CommandFailed
 from exec_wrapper.stores.redis.server import DATABASES
 from exec_wrapper.stores.redis.server import NAME as REDIS
-from exec_wrapper.stores.service_state import changed_places
 from exec_wrapper.stores.store import UnsupportedChange
 
 _logger = logging.getLogger(__name__)
 
 Work = Callable[[RequestContext], http.HttpReply]
-_ATTEMPTS_MAX = 3
-"""How often a request is executed while timers keep writing during it."""
 _RESTART = OperatorRequest(JOB, RESTART_JOB).encode()
-_LATE_REFUSAL = (
-    "a timer was refused a write after the reply to a read, and its process was replaced; if it was saving an earlier"
-    " request, that write is lost, and settle_s is too short"
-)
 _FAILURE = re.compile(rb"HTTP/1.1 (?:([45]\d\d [ -~]{0,40})|(?:.+\r\n)+(%s: [1-9]\d*))" % EXIT_STATUS_HEADER)
 _GROUP_REPLY_BYTES = 256 * 1024
 """A group ends early once its replies have this size."""
@@ -147,8 +137,8 @@ class Runner:
         """Return what the operator should learn about the service, once."""
         own = [self._upkeep.notices.popleft() for _ in range(len(self._upkeep.notices))]
         repeats, self._repeats_notices = self._repeats_notices, False
-        if repeats and (self._daemons or self._service.settling):
-            own.append(Notice(PLANS_RESTARTS, DAEMONS if self._daemons and not self._server else "timers"))
+        if repeats and self._daemons:
+            own.append(Notice(PLANS_RESTARTS, SERVER if self._server else DAEMONS))
         if self._daemons:
             own += self._daemons.take_notices(repeats)
         return own + self._upkeep.exits.take_notices() + self._keeper.take_report()
@@ -196,8 +186,6 @@ class Runner:
                 return Outcome(DAEMON_LOST, b"")
             reply, update = result
             self.last_write = context if update else None
-            if self._description.restart_after in ("request", "write" if update else None) and (update or not is_run):
-                self._upkeep.are_caches_stale = self._upkeep.is_restart_due = self._upkeep.is_discard_planned = True
             self._upkeep.is_restart_due |= self._upkeep.exits.has_used_workers or self._service.lacks_workers
         if self._state.cursor() <= context.sequence:
             self._state.skip(context.sequence)
@@ -241,8 +229,6 @@ class Runner:
         if kind == SCHEDULE:
             schedule = json.dumps({job.name: job.interval_s for job in self._description.periodic})
             return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [schedule.encode()])
-        if (kind, name) == (JOB, FUTURE_JOB) and self._service.settling and OUTSIDE_DOMAIN_VARIABLE in os.environ:
-            return partial(self._run_ahead, bool(arguments))
         if kind == JOB:
             job = next((job for job in self._description.periodic if job.name == name), None)
             if job is None:
@@ -258,59 +244,34 @@ class Runner:
         command = commands[name]
         return lambda context: self._service.run_command(command, arguments, text, context, self.result_bytes_max)
 
-    def _run_ahead(self, stops: bool, context: RequestContext) -> http.HttpReply:
-        self._service.run_ahead(context, stops)
-        return http.HttpReply(200, b"OK", [], [(self._service.shim.take_stray_writer() or "").encode()])
-
     def _sending(self, request: http.HttpRequest) -> Work:
-        self._upkeep.has_served = True
         return lambda context: self._service.request(request, context, self.result_bytes_max)
 
     def _perform(self, execution: Execution, payload: bytes) -> tuple[http.HttpReply, bytes]:
-        """Return the reply and the update of a request. Undo and repeat it if a timer has written during it."""
+        """Return the reply and the update of a request."""
         work, context = self._plan(execution.request), execution.ordered
         if payload == _RESTART:
-            self._upkeep.is_discard_planned = True
             self._upkeep.prepare_service()
             return self._carry_out(self._daemons.prepare_restart(context.timestamp_us), context)
         if isinstance(work, http.HttpReply):
             return self._carry_out(self._ledger.fail(execution, work), context)
-        undone_update, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
-        with self._upkeep.strays.held():
-            for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-                self._upkeep.prepare_service()
-                reply, update = self._attempt(execution, partial(self._run, work, execution))
-                may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
-                if not (self._upkeep.strays.remember_writer() and update and may_repeat):
-                    break
-                # The update may include a timer's write, which other replicas make at another time.
-                _logger.info("repeating request %d, because a timer has written during it", context.sequence)
-                undone_update = update
-                self._upkeep.strays.expect()
-                self._upkeep.rewind(context.sequence)
-                execution = cast(Execution, self._ledger.begin(payload, context))
+        self._upkeep.prepare_service()
+        reply, update = self._attempt(execution, partial(self._run, work, execution))
         self._service.resume_application()
         self.failures.count(execution.request.payload, reply)
         if execution.resume:
             self._report_failed_job(execution.request.payload, reply)
-        if self._service.take_late_refusal() and not update:
-            self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, _LATE_REFUSAL))
-        if undone_update and undone_update != update:
-            own, places = set(self._places(update)), self._places(undone_update)
-            self._upkeep.strays.report(changed_places([place for place in places if place not in own] or places))
         return reply, update
 
     def _perform_run(self, execution: Execution) -> tuple[http.HttpReply, bytes] | None:
         """Take a daemon's step. Return None if this replica has lost the daemon."""
-        context = execution.ordered
-        with self._upkeep.strays.held():
-            self._upkeep.prepare_service()
-            step, verdict = self._daemons.plan(execution)
-            if verdict is not None:
-                return self._carry_out(verdict, context)
-            if step is Step.LOST:
-                return None
-            return self._attempt(execution, lambda: self._daemons.run(execution, step), [OUTSIDE_STORE])
+        self._upkeep.prepare_service()
+        step, verdict = self._daemons.plan(execution)
+        if verdict is not None:
+            return self._carry_out(verdict, execution.ordered)
+        if step is Step.LOST:
+            return None
+        return self._attempt(execution, lambda: self._daemons.run(execution, step), [OUTSIDE_STORE])
 
     def _wish(self, execution: Execution) -> Wish | None:
         """Return what a request asks of the kept server, if anything."""
@@ -353,9 +314,6 @@ class Runner:
             self.failures.count(execution.request.payload, reply)
         return reply, update
 
-    def _places(self, update: bytes) -> list[str]:
-        return [label for label, _ in self._state.describe_update(update)] if update else []
-
     def _attempt(
         self,
         execution: Execution,
@@ -367,6 +325,8 @@ class Runner:
         context, fail = execution.ordered, fail or partial(self._ledger.fail, execution)
         self._upkeep.begin_request(execution.request.context)
         try:
+            if self._upkeep.start_if_ordered(execution.request.context):
+                unread = None
             messages = self._service.shim.database_messages
             verdict = run()
             if not verdict.keeps_changes:
@@ -393,7 +353,6 @@ class Runner:
                 reply = work(execution.request.context)
         except Parked:
             return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
-        self._upkeep.require_no_lost_write()
         verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
         if not verdict.keeps_changes:
             self._upkeep.are_caches_stale = True
@@ -472,19 +431,8 @@ class Runner:
         """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
         outcome = None
         if self._description.http_address and self._ledger.allows_groups and not self._server:
-            deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-            with self._upkeep.strays.held():
-                for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-                    self._upkeep.prepare_service()
-                    outcome = self._attempt_group(members, context)
-                    may_repeat = attempts_left and time.monotonic() < deadline_s
-                    if not (outcome and self._upkeep.strays.remember_writer() and outcome.update and may_repeat):
-                        break
-                    # To give up would be a dissent, because the timers of other replicas fire at other times.
-                    _logger.info("repeating group %d, because a timer has written during it", context.sequence)
-                    self._upkeep.strays.expect()
-                    self._service.kill_callers()
-                    self._upkeep.rewind(context.sequence)
+            self._upkeep.prepare_service()
+            outcome = self._attempt_group(members, context)
             self._service.resume_application()
         self.last_write = context if outcome else None
         self._upkeep.is_restart_due |= self._upkeep.exits.has_used_workers or self._service.lacks_workers
@@ -531,9 +479,9 @@ class Runner:
         if isinstance(work, http.HttpReply):
             return work
         self._upkeep.begin_request(execution.ordered)
+        self._upkeep.start_if_ordered(execution.ordered)
         with self._upkeep.exits.open_for(execution):
             reply = work(execution.ordered)
-        self._upkeep.require_no_lost_write()
         verdict = self._ledger.finish(execution, reply, has_changes=False)
         assert verdict.keeps_changes, "a group begins only while no request has the hold"
         self._keeper.write(verdict)

@@ -1,9 +1,9 @@
 """Runs a service's processes under the shim and executes requests. Capturing their effects is up to the stores.
 
-The *barrier* is a probe that the service's single worker answers only when it is idle. With `settle_s`, the application
-runs on a virtual clock instead, and a request ends once that much time, the *horizon*, has passed; see `settling`.
+The *barrier* is a probe that the service's single worker answers only when it is idle.
 """
 
+import hashlib
 import logging
 import os
 import select
@@ -12,7 +12,8 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -36,7 +37,6 @@ from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.http.late_work import LateWork, await_idle_start
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
-from exec_wrapper.adapters.http.settling import Settling
 from exec_wrapper.adapters.http.streams import Streams, is_working
 from exec_wrapper.adapters.http.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
@@ -55,6 +55,7 @@ _logger = logging.getLogger(SERVICE_LOGGER)
 _BARRIER_RETRY_S = 60.0
 """How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
 _UPSTREAM_RETRY_S = 300.0
+_START_LEAD_US = 1000
 _POLL_S, _QUIET_POLL_S = 0.02, 0.001
 _QUIET_SHARE, _QUIET_S_MIN = 0.1, 0.05
 """The share of a request's timeout that `await_quiet` may use in all, and the least limit of one such wait."""
@@ -110,15 +111,13 @@ class Service:
         self.shim: Shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns, first_shim)
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
-        if description.agreed_monotonic_clock:
-            self.shim.set_monotonic_clock(time.time_ns() // 1000)
         self.shim.fixes_addresses = description.fixed_addresses
         self.exits: Exits = _NoExits()
         self.report_start: Callable[[bool], object] = lambda _is_starting: None
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
-        self._has_late_refusal, self._quiet_left_s = False, 0.0
+        self._quiet_left_s = 0.0
         self.tag = process_table.new_tag()
         self._paused: list[int] = []
         self.container: RunningContainer | None = None
@@ -127,12 +126,10 @@ class Service:
         self.unreplicated = UnreplicatedFiles(description, self.shim)
         self.launcher = Launcher(description, self.shim, self.container)
         is_kept = serves and description.keeps_server  # The application then runs like a daemon, and not here.
-        is_settled = description.settle_ms is not None and (serves or first is not None) and not is_kept
-        self.settling = Settling(description, self.shim, self.awaited_processes) if is_settled else None
         databases = [ServiceProcess(spec, self.launcher) for spec in description.processes if spec.is_database]
         self._databases: list[ServiceProcess] = databases if first is None else first._databases
         application = [spec for spec in description.processes if not (spec.is_database or is_kept)]
-        self._application = [ServiceProcess(spec, self.launcher, self.tag, self.settling) for spec in application]
+        self._application = [ServiceProcess(spec, self.launcher, self.tag) for spec in application]
         barrier = description.barrier
         self._probe = own_request(Request(barrier.path), description) if barrier and barrier.path else None
 
@@ -151,12 +148,27 @@ class Service:
             self._await_worker()
         return has_started
 
+    def start_in_request(self, context: RequestContext) -> None:
+        """Start the application just before the agreed time of a request, whose update gets the start's writes.
+
+        Raises:
+            RequestFailed: it does not start.
+        """
+        seed = hashlib.sha256(b"start " + context.seed).digest()
+        try:
+            with self.shim.request(context.timestamp_us - _START_LEAD_US, seed):
+                self.start_application()
+        except StartFailed as error:
+            raise RequestFailed(str(error)) from error
+
     def _start_missing(self) -> bool:
         missing = [process for process in self._application if not process.is_running()]
         if missing:
-            with self.starting(), self.paced():
+            with self.starting():
                 for process in missing:
                     process.start()
+                    if self.shim.is_open:  # Two processes that start together would race for ids and random bytes.
+                        await_idle_start(self._starting_ids)
         return bool(missing)
 
     @contextmanager
@@ -167,10 +179,6 @@ class Service:
             yield
         finally:
             self.report_start(False)
-
-    def paced(self, is_needed: bool = True) -> AbstractContextManager[None]:
-        """Let the application's time pass during the block."""
-        return self.settling.paced() if self.settling and is_needed else nullcontext()
 
     def _await_worker(self) -> None:
         with self.starting():
@@ -186,15 +194,12 @@ class Service:
         started_s = time.monotonic()
         while True:
             try:
-                with self.paced():
+                self._await_barrier(started_s + timeout_s)
+                if self._probe is None:  # A server that fails to load its application closes the connection too.
                     self._await_barrier(started_s + timeout_s)
-                    if self._probe is None:  # A server that fails to load its application closes the connection too.
-                        self._await_barrier(started_s + timeout_s)
-                    if self.container and not self._application[0].launch and self.container.may_be_proxy(self.tag):
-                        self._await_upstream(started_s + timeout_s)
-                if self.settling:  # What its timers do now is a part of its start.
-                    self.settling.settle(started_s + timeout_s, lambda: None, self.exits.serve, list)
-                elif not any(process.spec.replace_workers for process in self._application):
+                if self.container and not self._application[0].launch and self.container.may_be_proxy(self.tag):
+                    self._await_upstream(started_s + timeout_s)
+                if not any(process.spec.replace_workers for process in self._application):
                     await_idle_start(self._starting_ids)
                 if self.container:
                     self.container.view.check_volumes()
@@ -247,7 +252,7 @@ class Service:
     def kill_application(self) -> None:
         """Kill the application's processes, including those that have detached themselves."""
         process_table.kill_all(process_table.pause_tagged(self.tag))
-        self._paused = []
+        self._paused, self.lacks_workers = [], False
         for process in reversed(self._application):
             process.kill()
 
@@ -259,13 +264,13 @@ class Service:
         self.pause_application()
         kept: list[int] = []
         for process in filter(ServiceProcess.is_running, self._application):
-            if process.spec.is_stateless or (process.spec.replace_workers and not process.spec.restart_on_rewind):
+            if process.spec.is_stateless or process.spec.replace_workers:
                 # Keep all processes of a stateless server, or only the master of replaceable workers.
                 kept += process.process_ids()[: None if process.spec.is_stateless else 1]
         process_table.kill_all([pid for pid in self._paused if pid not in kept])
         for process in self._application:
             if process.process_id not in kept:
-                process.kill()  # A traced process looks alive until the supervisor has seen its exit.
+                process.kill()
         self._paused = [pid for pid in self._paused if pid in kept]
         self.lacks_workers = bool(self._application)
 
@@ -291,20 +296,16 @@ class Service:
         for process in self._application:
             process.is_stale = True
 
-    def drop_caches(self, everywhere: bool = False, stale_files: Collection[str] = ()) -> bool:
-        """Restart the processes that cache state or have one of `stale_files` open. Return whether there were any.
+    def drop_caches(self, everywhere: bool = False) -> bool:
+        """Replace the processes that may remember an earlier state, and return whether there were any.
 
         With `everywhere`, restart the whole application.
         """
         for process in self._application:
             spec = process.spec
-            if spec.replace_workers and not (spec.restart_on_rewind or (everywhere and spec.preloads_application)):
+            if spec.replace_workers:
                 process.kill_workers()
-            elif (
-                (spec.restart_on_rewind and process.is_stale)
-                or everywhere
-                or (stale_files and any(path in stale_files for path in process.open_paths().values()))
-            ):
+            elif everywhere or (process.is_stale and not spec.is_stateless):
                 if spec.root or self._has_detached_process():
                     self.kill_application()  # Any of its processes may have started that one.
                 process.kill()
@@ -338,15 +339,6 @@ class Service:
                 found.update(mapped_paths(process_id))
         return found
 
-    def first_process_ids(self) -> list[int]:
-        """Return the ids of the processes that the adapter has started for the application."""
-        return [process.process_id for process in self._application]
-
-    def open_state_files(self) -> dict[str, str]:
-        """Return the files and directories of the stores that the application has open, by their links in /proc."""
-        found = self._open_files().items()
-        return {link: path for link, path in found if any(store.holds(path) for store in self._stores)}
-
     def deleted_files(self) -> dict[str, str]:
         """Return the files of the stores that are gone but that the application has open, by their links in /proc."""
         found = self._open_files().items()
@@ -356,9 +348,8 @@ class Service:
     def stop_application(self) -> None:
         """Stop the application gracefully."""
         self.resume_application()
-        with self.paced(any(process.is_running() for process in self._application)):
-            for process in reversed(self._application):
-                process.stop()
+        for process in reversed(self._application):
+            process.stop()
         self.kill_application()
 
     def close(self) -> None:
@@ -366,8 +357,6 @@ class Service:
         self.stop_application()
         for process in self._databases:
             process.stop()
-        if self.settling:
-            self.settling.close()
         if self.container:
             self.container.close()
         self.shim.close()
@@ -466,8 +455,6 @@ class Service:
             stdin.seek(0)
             streams: dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
-                if self.settling and self._description.go_programs:
-                    streams["supervisor"] = self.settling.supervisor
                 child = self.spawn(command, arguments, preload=True, tag=self.tag, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error
@@ -489,7 +476,7 @@ class Service:
             disk.check()
 
         try:
-            with self.unreplicated.guarded(), self.shim.request(context.timestamp_us, context.seed), self.paced():
+            with self.unreplicated.guarded(), self.shim.request(context.timestamp_us, context.seed):
                 try:
                     yield check
                 except WorkerCrashed:
@@ -499,9 +486,7 @@ class Service:
                     self._streams.settle(error, lambda until_s: self._await_idle(late_work, until_s, check))
                     raise
                 else:
-                    was_refused = self.shim.was_refused
                     self._await_idle(late_work, deadline_s, check)
-                    self._has_late_refusal |= bool(self.settling) and self.shim.was_refused and not was_refused
                     exits.serve()  # The service may not have waited for a reply.
                 finally:
                     disk.check()  # A full disk is the cause of any other failure.
@@ -510,34 +495,10 @@ class Service:
             disk.delete_scratch_files()
             raise
 
-    def take_late_refusal(self) -> bool:
-        """Return whether, since the last call, the shim has first refused a read's operation only after the reply."""
-        has_refusal, self._has_late_refusal = self._has_late_refusal, False
-        return has_refusal
-
     def await_served(self, deadline_s: float) -> Callable[[OnWait], None]:
         """At the start of a daemon's run, return a function that waits until the server has served the daemon."""
         late_work = LateWork(self.shim, self.tag, self._database_ids, self.exits.serve, has_one_worker=False)
-
-        def wait(on_wait: OnWait) -> None:
-            with self.paced():
-                self._await_idle(late_work, deadline_s, on_wait)
-
-        return wait
-
-    def run_ahead(self, context: RequestContext, stops: bool) -> None:
-        """Let a supervised application do what its timers would do within a day. Then stop it, if it `stops`.
-
-        Raises:
-            RequestFailed: that takes longer than a request may.
-        """
-        assert self.settling is not None
-        with self.shim.request(context.timestamp_us, context.seed):
-            self.shim.name_writers()
-            with self.paced():
-                self.settling.leap(time.monotonic() + self._description.request_timeout_ms / 1000, self.exits.serve)
-            if stops:
-                self.stop_application()
+        return partial(self._await_idle, late_work, deadline_s)
 
     def database_servers(self) -> list[int]:
         """Return the ids of the databases' first processes."""
@@ -565,9 +526,6 @@ class Service:
 
     def _await_late_work(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> list[str]:
         """Return the names of the processes that were left behind, and killed."""
-        if self.settling:
-            self.settling.settle(deadline_s, on_wait, self.exits.serve, lambda: list(late_work.children()))
-            return late_work.await_end(deadline_s, on_wait) if late_work.children() else []
         barrier = self._description.barrier
         # The barrier's page would run beside the request's tasks, and could draw their random numbers.
         daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.had_loop_work else []

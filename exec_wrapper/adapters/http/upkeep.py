@@ -1,7 +1,8 @@
 """Keeps a service ready for its next request: starts and warms it, and undoes what no vote covers.
 
-A change is *stray* if no request has caused it. The application must not remember a change that was undone, so an undo
-usually makes its caches *stale*. The processes that cache state are then restarted before the next request.
+A change is *stray* if no request has caused it. A process and the stores belong to the same moment, so an undo or an
+applied update makes the application's caches *stale*, and its processes are replaced before the next request. A start
+that writes is undone with its processes. From then on, the start is *ordered*: it is a part of the next request.
 """
 
 import logging
@@ -24,11 +25,9 @@ from exec_wrapper.adapters.errors import (
     UnseenMapping,
     WorkerCrashed,
     WorkNotFinished,
-    WriteRefused,
 )
 from exec_wrapper.adapters.http.lanes import Lanes
 from exec_wrapper.adapters.http.notifications import HeldNotifications
-from exec_wrapper.adapters.http.rewritten_files import RewrittenFiles, Version, version_of
 from exec_wrapper.adapters.http.service import Service, own_request
 from exec_wrapper.adapters.outside.exits import ServiceExits
 from exec_wrapper.adapters.shim import LANES_MAX
@@ -38,16 +37,13 @@ from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Description, live_directories
 from exec_wrapper.protocol.wire import (
-    BACKGROUND_SKIPPED,
     STARTING,
     UNREPLICATED_FILE,
-    UNSAVED_WORK,
     WARM_UP_FAILED,
     Notice,
 )
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
-from exec_wrapper.stores.files.mappings import is_mapping
 from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.files.times import first_free_time_us
 from exec_wrapper.stores.migration_mark import MigrationMark
@@ -60,7 +56,6 @@ Result = TypeVar("Result")
 _NOTICES_MAX = 64
 _ERROR_REPLIES = {
     UnsupportedChange: http.UNSUPPORTED,
-    WriteRefused: http.UNSUPPORTED,
     UnseenMapping: http.UNSUPPORTED,
     UnreplicatedWrite: http.UNREPLICATED,
     DiskFull: http.DISK_FULL,
@@ -100,16 +95,14 @@ class Upkeep:
     def __init__(self, description: Description, clients: Clients | None) -> None:
         """Start nothing yet. Without `clients`, only the service's own processes use the stores."""
         self.description, self._clients, self.is_snapshot_open = description, clients, False
-        self._are_caches_stale = self.is_restart_due = self.is_discard_planned = False
-        """`is_restart_due` asks for `prepare_service` in idle time, and `is_discard_planned` for `check_unsaved`."""
-        self.restarts_application = any(process.restart_on_rewind for process in description.processes)
+        self._are_caches_stale = self._is_start_ordered = self.is_restart_due = False
+        """`is_restart_due` asks for `prepare_service` in idle time."""
+        self.restarts_application = any(
+            not (spec.is_database or spec.is_stateless or spec.replace_workers) for spec in description.processes
+        )
         """Whether stale caches take the restart of a process, and not only new workers."""
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
-        self._undone_files: dict[str, Version] = {}
-        """The version of each open file that the application created while it started, by its link in /proc;
-        None if the application has deleted the file itself."""
-        self._rewritten_files = RewrittenFiles()
         self.captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         directory, live = Path(description.state_directory), live_directories(description)
@@ -124,8 +117,6 @@ class Upkeep:
         self.memory: Memory | None = None
         path, timeout_s = self.service.shim.notifications_path, description.request_timeout_ms / 1000
         self.notifications = HeldNotifications(path, self.state.stores.values(), timeout_s)
-        self.has_served = False
-        """Whether the application has had a request since it started, so that it may owe a write."""
         self.notices: deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self.strays = Strays(self.service.shim, self.notices.append)
         self.lane_count = min(configured_lanes(), LANES_MAX)
@@ -137,7 +128,6 @@ class Upkeep:
             self.exits.serve_when(self.service.await_quiet)
         self.service.shim.set_file_times = self._set_file_times
         self.service.shim.stamp_mapped_writes = self._stamp_mapped_writes
-        self._send_notice: Callable[[Notice], bool] = lambda _notice: False
 
     @property
     def are_caches_stale(self) -> bool:
@@ -170,13 +160,8 @@ class Upkeep:
         self.notifications.forget_from(sequence)
 
     def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
-        """Keep `send` for what is found between requests, since `take_notices` is called only after one."""
-        self._send_notice = send
+        """Report starts with `send`, since `take_notices` is called only after a request."""
         self.service.report_start = lambda is_starting: send(Notice(STARTING, "yes" if is_starting else ""))
-
-    def _notify_now(self, notice: Notice) -> None:
-        if not self._send_notice(notice):
-            self.notices.append(notice)
 
     def _set_file_times(self, times_us: dict[tuple[int, int, int], int]) -> None:
         for store in self._file_stores:
@@ -196,14 +181,28 @@ class Upkeep:
         """Let each database store restore the canonical order of its rows."""
         if self._clients is not None:
             self._clients.before_request()
-        self._rewritten_files.begin_request()
         for store in self.state.stores.values():
             begin_request = getattr(store, "begin_request", None)
             if begin_request is not None:
                 begin_request(context.seed)
 
+    def start_if_ordered(self, context: RequestContext) -> bool:
+        """Start the application as a part of a request, unless it runs. Return whether it was started.
+
+        Raises:
+            RequestFailed: it does not start.
+        """
+        if not self._is_start_ordered or self.service.is_application_running():
+            return False
+        self.exits.forget_callers()
+        self.service.start_in_request(context)
+        return True
+
     def prepare_service(self) -> None:
-        """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
+        """Afterwards neither the application nor the stores hold a change without a request.
+
+        The application runs, unless its start is ordered.
+        """
         self._refresh_service()
         if self._is_cold and self._repeats_warm_up:
             self._request_warm_up()
@@ -217,8 +216,6 @@ class Upkeep:
             self.service.kill_callers()
         self.service.resume_application()  # Also in case a snapshot was abandoned.
         self.prepare_stores()
-        if self.is_discard_planned:
-            self.check_unsaved()
         if self.are_caches_stale and any(store.has_mapped_exclusion() for store in self._file_stores):
             self._forget_from(0)  # That file is rebuilt only when no process has it open.
             self.lanes.stop_additional()
@@ -230,14 +227,16 @@ class Upkeep:
             self.lanes.expire_caches()  # Undoing a parked request may have replaced files.
             self._start_application()
         self.undo_strays(self.are_databases_quiet)
-        if not self.service.is_application_running():
+        if self._is_start_ordered and (self.are_caches_stale or not self.service.is_application_running()):
+            self.service.kill_application()
+        elif not self.service.is_application_running():
             _logger.warning("a process of the service is not running; restarting the application")
             self.service.kill_application()
             self._start_application()
-        elif self.are_caches_stale and self._has_replaced_file_open():
+        elif self.are_caches_stale and self.service.deleted_files():
             self.service.kill_application()  # An update or an undo has replaced a file that it has open.
             self._start_application()
-        elif self.are_caches_stale and self.service.drop_caches(stale_files=self._take_undone_databases()):
+        elif self.are_caches_stale and self.service.drop_caches():
             self._undo_start()
         if self.are_caches_stale and self.restarts_application:
             self.lanes.stop_additional()
@@ -245,38 +244,11 @@ class Upkeep:
             self.lanes.expire_caches()
         self.are_caches_stale = self.is_restart_due = False
 
-    def check_unsaved(self) -> None:
-        """Before a supervised application is discarded, fire its timers. Report and undo what they write."""
-        is_used, self.has_served, self.is_discard_planned = self.has_served, False, False
-        if not (is_used and self.service.settling and self.service.is_application_running()):
-            return
-        self.undo_strays()
-        try:
-            self.service.run_ahead(RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32)), False)
-            self.state.check_unchanged()
-        except RequestFailed as error:
-            self._notify_now(Notice(BACKGROUND_SKIPPED, f"the check for unsaved work has failed: {error}"))
-            self.undo(error)
-        except StrayChange as error:
-            text = "{} still had to change {}".format(
-                self.service.shim.take_stray_writer() or "a process", error.places
-            )
-            _logger.warning("unsaved work: %s", text)
-            self._notify_now(Notice(UNSAVED_WORK, text))
-            self.undo(RequestFailed(text))
-        self.service.shim.take_stray_writer()
-
-    def _take_undone_databases(self) -> list[str]:
-        return [path for store in self._file_stores for path in store.take_undone_databases()]
-
-    def _has_replaced_file_open(self) -> bool:
-        return bool(self.service.deleted_files().keys() - self._undone_files.keys())
-
     def _start_application(self) -> None:
         self.exits.forget_callers()
-        if self.service.lacks_workers and self._has_replaced_file_open():
-            self.service.kill_application()  # New workers would inherit it, and `_undo_start` take it for temporary.
-        if self.service.start_application():
+        if self.service.lacks_workers and (self._is_start_ordered or self.service.deleted_files()):
+            self.service.kill_application()  # New workers would write, or inherit a file that an undo has replaced.
+        if not self._is_start_ordered and self.service.start_application():
             self._undo_start()
 
     def _try_migration(self) -> str | None:
@@ -299,52 +271,19 @@ class Upkeep:
         return cause and f"the data needs `spare service upgrade` for this container image: {cause}"
 
     def _undo_start(self) -> str:
-        """Undo what the application has written while it started, outside any request. Return where it has written."""
+        """If a start has written, undo that with its processes, and order all further starts. Return the places."""
         self._is_cold, places = True, ""
-        self.service.shim.take_stray_writer()
-        temporary, undone = self.service.deleted_files(), {}
         try:
             self.state.check_unchanged()
         except StrayChange as error:
-            places = error.places
-            _logger.warning("undoing what the service wrote while it started: %s", places)
-            with self.paused():
-                undone = self._uncaptured_files()
+            places, self._is_start_ordered, self._repeats_warm_up = error.places, True, False
+            _logger.warning("the service writes while it starts, so the next request starts it: %s", places)
+            self.service.kill_application()
+            self.end_statements()
+            if not self.revive_databases():
                 self.discard()
-                self.service.shim.take_stray_writer()
-            self.service.start_application()  # A rebuild of a database stops it.
-        self._undone_files = {
-            link: None if link in temporary else _undone_version(link, path)
-            for link, path in self.service.deleted_files().items()
-        }
-        open_files = self.service.open_state_files() if undone else {}
-        self._rewritten_files.note_start(undone, self.service.first_process_ids(), open_files)
+        self.service.shim.take_stray_writer()
         return places
-
-    def _uncaptured_files(self) -> dict[Path, bytes]:
-        """Return the update for the directory of each file store. `discard` must follow."""
-        directories = live_directories(self.description)
-        names = [spec.name for spec in self.description.stores if spec.kind == "files"]
-        return {directories[name]: update for name, update in self.state.stray_updates().items() if name in names}
-
-    def require_no_lost_write(self) -> None:
-        """Raise `WriteRefused` if a request has written to a file that is no longer as the application has left it."""
-        for link, known in self._undone_files.items():
-            path = self.service.deleted_files().get(link) if known and version_of(link) != known else None
-            if path:
-                text = f"has written to {path}, which the service created while it started; create it in a step"
-                self.notices.append(Notice(BACKGROUND_SKIPPED, "a request was refused, because it " + text))
-                raise WriteRefused("it " + text)
-        for path, is_held in self._rewritten_files.take_written():
-            text = (
-                f"a request has written to {path}, which the service had changed while it started; a cell undoes that "
-                "change, so the write may damage the file. Use SQLite or a database server instead, or list a "
-                "lock file in state_exclude"
-            )
-            self.notices.append(Notice(BACKGROUND_SKIPPED, text))
-            # In other services, such a file may be a log.
-            if is_held and self._has_go_server:
-                raise WriteRefused(text)
 
     @property
     def are_databases_quiet(self) -> bool:
@@ -397,7 +336,7 @@ class Upkeep:
             self.notices.append(Notice(UNREPLICATED_FILE, error.path))
         self.are_caches_stale = True
         self._is_cold |= isinstance(error, WorkerCrashed)
-        if not isinstance(error, (WorkerCrashed, UnsupportedChange)):
+        if self._is_start_ordered or not isinstance(error, (WorkerCrashed, UnsupportedChange)):
             if isinstance(error, EndlessReply):
                 self.service.kill_callers()
             else:
@@ -469,8 +408,7 @@ class Upkeep:
         """Warm up for a new state. Even if processes are replaced afterwards, the page cache stays warm."""
         description = self.description
         has_workers = any(process.replace_workers for process in description.processes)
-        is_restarted = description.restart_after != "never" or (description.restart_after_warm_up and has_workers)
-        self._repeats_warm_up = bool(description.warm_up) and not is_restarted
+        self._repeats_warm_up = bool(description.warm_up) and not (has_workers or self._is_start_ordered)
         # After a failure, the domain still serves: the cause may be in the state, which only a running cell can repair.
         self.notices.append(Notice(WARM_UP_FAILED, failure or self._request_warm_up()))
 
@@ -480,6 +418,8 @@ class Upkeep:
         for request in () if self.description.keeps_server else self.description.warm_up:
             context = RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32))
             self._start_application()
+            if self._is_start_ordered:
+                break
             self.begin_request(context)
             try:
                 with self.service.starting():
@@ -497,18 +437,10 @@ class Upkeep:
             if not self._repeats_warm_up:
                 self.are_caches_stale = True
         self._is_cold = False
-        if has_written and self.description.restart_after_warm_up:
+        if has_written:
             self.are_caches_stale = True
             self._repeats_warm_up &= not self.restarts_application
-        elif has_written and self._has_undone_file_open():
-            self.service.kill_application()
-            self._start_application()
-            self._repeats_warm_up = False
         return failure
-
-    def _has_undone_file_open(self) -> bool:
-        has_deleted = self._has_replaced_file_open()
-        return has_deleted or not set(self._take_undone_databases()).isdisjoint(self.service.open_paths())
 
     # ── state ──
 
@@ -553,7 +485,9 @@ class Upkeep:
         # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
         # new state.
         unmigrated = self._try_migration()
-        if unmigrated is None and self.service.drop_caches(everywhere=True):
+        if self._is_start_ordered:
+            self.service.kill_application()
+        elif unmigrated is None and self.service.drop_caches(everywhere=True):
             self._undo_start()
         self._warm_up(unmigrated)
 
@@ -587,10 +521,3 @@ class Upkeep:
                 f"the cell's state has format {state_format}, and this image of {self.description.name} has format "
                 f"{self.description.state_format}; see `spare service upgrade`"
             )
-
-
-def _undone_version(link: str, path: str) -> Version:
-    """A write through a mapping may leave the file's times unchanged, so such a file always counts as written."""
-    if is_mapping(link):
-        return None if path.endswith("-shm (deleted)") else (-1, 0, 0)
-    return version_of(link)

@@ -42,16 +42,15 @@ def operate(records: Records, request: OperatorRequest) -> http.HttpReply:
 
 
 class LossNotices:
-    """Tells the manager whether this domain's reports count, and whether writes are refused."""
+    """Tells the manager that this domain's reports count, and whether writes are refused."""
 
-    def __init__(self, stored: Mapping[str, bytes], stray_changes: str) -> None:
-        """`stray_changes` is the value in the description."""
-        self._stored, self._is_counted = stored, stray_changes == REFUSE
+    def __init__(self, stored: Mapping[str, bytes]) -> None:
+        self._stored = stored
         self.repeat()
 
     def repeat(self) -> None:
         """Begin anew, for a manager that knows nothing."""
-        self._unsent = [Notice(STRAY_CHANGES, REFUSE)] if self._is_counted else []
+        self._unsent = [Notice(STRAY_CHANGES, REFUSE)]
         self._was_refusing = False
 
     def take(self) -> list[Notice]:

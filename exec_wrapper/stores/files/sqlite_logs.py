@@ -18,8 +18,7 @@ from exec_wrapper.stores.files.written import Writes
 
 _logger = logging.getLogger(__name__)
 
-HEADER_BYTES, PAGE_BYTES_MIN = 100, 512
-_READ_VERSION, _FILE_CHANGE_COUNTER, _SCHEMA_COOKIE = slice(19, 20), slice(24, 28), slice(40, 44)
+_PAGE_BYTES_MIN = 512
 """The version is 2 in WAL mode. The counters are big-endian."""
 _INDEX_HEADER = struct.Struct("=10I")
 """Without its checksum. The index starts with two copies."""
@@ -36,16 +35,6 @@ def is_database(tree: FileTree, path: bytes) -> bool:
     return tree.entry(path).kind == FILE and tree.head(path, len(SQLITE_MAGIC)) == SQLITE_MAGIC
 
 
-def is_set_back(before: bytes, after: bytes) -> bool:
-    """Return whether a counter in a database's header has fallen, given the first `HEADER_BYTES` of any two files.
-
-    A connection keeps its cached schema, and without a log its cached pages, while it finds these counters unchanged.
-    After an undo, another write can bring them to the same values again.
-    """
-    counters = (_SCHEMA_COOKIE,) if before[_READ_VERSION] == b"\2" else (_SCHEMA_COOKIE, _FILE_CHANGE_COUNTER)
-    return before.startswith(SQLITE_MAGIC) and any(after[counter] < before[counter] for counter in counters)
-
-
 def plan_merge(tree: FileTree, path: bytes) -> Writes:
     """Return what `merge_log` will do to a database: write each new page once, set the size, and set the times.
 
@@ -54,7 +43,7 @@ def plan_merge(tree: FileTree, path: bytes) -> Writes:
     index = tree.head(path + INDEX_SUFFIX, _MERGED_FRAME_COUNT.stop).ljust(_MERGED_FRAME_COUNT.stop, b"\0")
     words = _INDEX_HEADER.unpack_from(index)
     with closing_descriptor(tree.open_file(path + WAL_SUFFIX)) as log:
-        page_bytes = max(int.from_bytes(os.pread(log, _LOG_HEADER_BYTES, 0)[_LOG_PAGE_BYTES], "big"), PAGE_BYTES_MIN)
+        page_bytes = max(int.from_bytes(os.pread(log, _LOG_HEADER_BYTES, 0)[_LOG_PAGE_BYTES], "big"), _PAGE_BYTES_MIN)
         frames = range(_LOG_HEADER_BYTES, os.fstat(log).st_size, _FRAME_HEADER_BYTES + page_bytes)[:_PLANNED_FRAMES_MAX]
         pages = [int.from_bytes(os.pread(log, 4, offset), "big") for offset in frames]
     new = pages[int.from_bytes(index[_MERGED_FRAME_COUNT], sys.byteorder) : words[_FRAME_COUNT]]

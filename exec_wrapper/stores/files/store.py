@@ -40,11 +40,8 @@ from exec_wrapper.stores.files.mappings import MappedFiles, has_mapped_exclusion
 from exec_wrapper.stores.files.selection import Exclusions, Selection
 from exec_wrapper.stores.files.shadow import Shadow
 from exec_wrapper.stores.files.sqlite_logs import (
-    HEADER_BYTES,
-    PAGE_BYTES_MIN,
     expire_caches,
     is_database,
-    is_set_back,
     merge_log,
     plan_merge,
 )
@@ -110,7 +107,6 @@ class FileStore:
         """Events that were read during `apply` but not caused by it."""
         self._unsynced: set[bytes] = set()
         """The paths that may have changed since the last `flush`."""
-        self._set_back: set[bytes] = set()
 
     def open(self) -> None:
         """Copy the current content to the shadow, and start watching for changes."""
@@ -209,7 +205,6 @@ class FileStore:
         earlier = self._take_doubts()
         self._unsynced.update(edit.path for edit in edits)
         with self._reporting():
-            headers = {path: self._captured_header(path) for path in {edit.path for edit in edits}}
             for edit in edits:
                 if edit.source:
                     self._restore(edit.path, edit.entry, edit.source)
@@ -220,19 +215,11 @@ class FileStore:
                     expire_caches(self._tree, edit.path)
                 self._watch_path(edit.path, edit.entry)
             self._shadow.apply(edits)
-            for path, header in headers.items():
-                if self._shadow.entry(path).kind == FILE and is_set_back(header, self._captured_header(path)):
-                    self._set_back.add(path)
         # The edits have caused events too. Keep only the doubts about other paths, and those from before.
         self._doubts = self._read_doubts()
         for edit in edits:
             self._doubts.pop(edit.path, None)
         _merge(self._doubts, earlier)
-
-    def take_undone_databases(self) -> set[str]:
-        """Return the SQLite databases whose open connections may have cached an undone write, once, as real paths."""
-        paths, self._set_back = self._set_back, set()
-        return {os.fsdecode(os.path.realpath(self._tree.absolute(path))) for path in paths}
 
     def has_mapped_exclusion(self) -> bool:
         """Such a file may describe the state, as LMDB's `lock.mdb` names the last transaction."""
@@ -511,13 +498,6 @@ class FileStore:
             is_resized = max([size, *(offset + len(data) for offset, data in edit.extents)]) != edit.entry.size
             # The shadow gets the same bytes, so there is no range. The owner, the mode and the times are set.
             self._written.announce(edit.path, Writes([], len(edit.extents) + is_resized, 3))
-
-    def _captured_header(self, path: bytes) -> bytes:
-        entry = self._shadow.entry(path)
-        if entry.kind != FILE or not entry.size or entry.size % PAGE_BYTES_MIN:  # This spares most other files.
-            return b""
-        with open(self._shadow.open_file(path), "rb", buffering=0) as file:
-            return file.read(HEADER_BYTES)
 
     def _watch_path(self, path: bytes, entry: Entry) -> None:
         if entry.kind in (FILE, SYMLINK):
