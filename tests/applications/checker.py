@@ -52,7 +52,7 @@ class Cell:
         shutil.copy(Path(__file__).with_name("program_site.py"), self._directory / "site")
         name = f"programs-{cell_name()}"
         with self._editing("service.toml") as service:
-            for key in (*_SITE_KEYS, *(["settle_s"] if server else [])):
+            for key in _SITE_KEYS:
                 service.pop(key, None)
             service |= {"name": name} | ({"server": server} if server else {})
             service["gunicorn"]["app"] = "program_site:application"

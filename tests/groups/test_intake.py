@@ -185,7 +185,7 @@ def test_w4_a_server_checks_every_envelope() -> None:
 
 def test_w4_only_suitable_services_get_the_mark(tmp_path) -> None:
     wordpress, database = (open_site(name, Catalog(tmp_path)).description for name in ("wordpress", "postgresql"))
-    others = [database, replace(wordpress, restart_after="write"), replace(wordpress, reads=("POST /graphql",))]
+    others = [database, replace(wordpress, server="kept"), replace(wordpress, reads=("POST /graphql",))]
     assert executes_groups(wordpress)
     assert not any(map(executes_groups, others))
     assert not group_ports.executes_groups(str(tmp_path), "missing-0123456789ab")

@@ -38,7 +38,7 @@ def test_a_failed_warm_up_fails_the_start_and_a_stray_change_raises_an_alarm(
 def test_the_lost_writes_of_enough_domains_end_the_writes_until_they_are_acknowledged(
     sites: Sites, make_cell: Callable[..., LiveCell], mode: str
 ) -> None:
-    cell = wrapped_cell(partial(make_cell, mode=mode), sites, sites.describe(stray_changes="refuse"))
+    cell = wrapped_cell(partial(make_cell, mode=mode), sites, sites.describe())
     cell.ok("cell", "up")
 
     def lose_write(server: int) -> None:

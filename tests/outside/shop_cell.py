@@ -164,7 +164,7 @@ def _describe_domain(site: Site, timeout_s: int) -> None:
         compile_description(site.description, public_keys(site.secrets_directory)),
         http_address=address,
         barrier=Barrier(address, accepts_when_idle=True),
-        processes=[replace(gunicorn, ready_address=address, replace_workers=True, preloads_application=True)],
+        processes=[replace(gunicorn, ready_address=address, replace_workers=True)],
         environment={"SHOP_DATABASE": "@DISK@/shop/shop.db", "SSL_CERT_FILE": certificate, "PYTHONPATH": paths},
         stores=[StoreSpec("files", "shop", {"path": "@DISK@/shop"})],
         request_timeout_ms=1000 * timeout_s,

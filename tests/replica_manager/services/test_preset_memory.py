@@ -72,12 +72,20 @@ PACKAGES = {
 def test_every_process_that_may_remember_state_is_replaced(section: str, rules: str) -> None:
     service = msgspec.toml.decode(TOP + SECTIONS[section] + rules, type=ServiceDescription)
     processes = compile_description(service).processes
-    assert [one.name for one in processes if not (one.restart_on_rewind or one.replace_workers)] in ([], ["nginx"])
+    assert [one.name for one in processes if one.is_stateless] in ([], ["nginx"])
 
 
-def test_a_process_that_replaces_its_workers_is_not_restarted() -> None:
-    service = msgspec.toml.decode(f"{TOP}{SECTIONS['http']}replace_workers = true", type=ServiceDescription)
-    assert not compile_description(service).processes[0].restart_on_rewind
+@pytest.mark.parametrize("section", WEB_SECTIONS)
+def test_a_server_is_kept_unless_it_is_known_to_remember_nothing(section: str) -> None:
+    def is_kept(top: str = "", sections: str = "") -> bool:
+        text = TOP + top + SECTIONS[section] + sections
+        return compile_description(msgspec.toml.decode(text, type=ServiceDescription)).keeps_server
+
+    assert is_kept() == (section not in ("php", "apache"))
+    assert is_kept(sections='[[daemon]]\nname = "jobs"\ncommand = ["jobs"]\n')
+    assert is_kept('server = "kept"\n')
+    assert not is_kept('server = "replaceable"\n')
+    assert not is_kept('reads = ["/"]\n')
 
 
 def built(directory: Path, preset: str, top: str, code: str) -> str:
@@ -90,11 +98,9 @@ def built(directory: Path, preset: str, top: str, code: str) -> str:
 @pytest.mark.long
 @pytest.mark.netns
 @pytest.mark.needs(*BUILDER)
-@pytest.mark.parametrize(
-    ("preset", "top"), [("gunicorn", ""), ("psgi", ""), ("rack", ""), ("rack", 'restart_after = "write"\n')]
-)
-def test_a_replica_that_has_applied_updates_goes_on_like_the_one_that_made_them(tmp_path: Path, preset, top) -> None:
-    image = built(tmp_path, preset, top, PROGRAMS[preset][1])
+@pytest.mark.parametrize("preset", PROGRAMS)
+def test_a_replica_that_has_applied_updates_goes_on_like_the_one_that_made_them(tmp_path: Path, preset) -> None:
+    image = built(tmp_path, preset, 'server = "replaceable"\n', PROGRAMS[preset][1])
     a, b, c = (b"GET /%c HTTP/1.1\r\nHost: localhost\r\n\r\n" % name for name in b"abc")
     with Instance(CATALOG, image) as first, Instance(CATALOG, image) as second:
         active, passive = first.start().connect(), second.start().connect()

@@ -72,10 +72,9 @@ def begin(box: Box, cell: DaemonCell) -> Begin:  # noqa: F811
     return start
 
 
-@pytest.mark.parametrize("settle_ms", [5000, long(None)])
 @pytest.mark.parametrize("starter", ["shell", *map(long, list(STARTS)[1:])])
-def test_a_daemon_runs_only_in_its_runs_and_as_it_was_started(begin: Begin, starter: str, settle_ms: int | None):
-    cell = begin(*STARTS[starter], PYTHON if starter == "shell" else MANAGERS, settle_ms=settle_ms)
+def test_a_daemon_runs_only_in_its_runs_and_as_it_was_started(begin: Begin, starter: str):
+    cell = begin(*STARTS[starter], PYTHON if starter == "shell" else MANAGERS)
     assert [one.name for one in cell.active[0]._description.container.lasting] == ["poller"]
     for number in range(2):
         cell.ask(f"Path('/data/{number}.job').touch() or time.sleep(1.5)")
@@ -101,7 +100,7 @@ def test_a_crontab_runs_once_at_its_times_in_the_zone_of_the_image(
     rules = "".join(f"{kind} required pam_permit.so\n" for kind in ("auth", "account", "session"))
     pam = dict.fromkeys(["etc/pam.d/cron", "etc/pam.d/other"], rules)
     pam["etc/pam.d/cron"] += "session required pam_loginuid.so\n"
-    cell = begin(f"{program}\nexec {SERVER}", files | pam, MANAGERS, settle_ms=5000)
+    cell = begin(f"{program}\nexec {SERVER}", files | pam, MANAGERS)
     cell.now_us = int(datetime(2031, 5, 5, 0, 0, 20, tzinfo=UTC).timestamp()) * 10**6
     cell.start_gateway()
     cell.wait(stop_s)
@@ -132,7 +131,7 @@ def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(beg
         + program.format("billing", "TERM", command)
     )
     files = {"etc/all.conf": settings, "app/work.py": worker}
-    cell = begin(STARTS["supervisord"][0], files, MANAGERS, settle_ms=5000)
+    cell = begin(STARTS["supervisord"][0], files, MANAGERS)
     cell.ask("[Path('/data', one).unlink(missing_ok=True) for one in ('mail', 'billing', 'ids')]")
     cell.wait(3)
     cell.ask("[__import__('os').kill(int(Path('/tmp/billing.pid').read_text()), 10)]")
@@ -153,7 +152,7 @@ def test_a_pipeline_is_named_and_not_taken_apart(begin: Begin, caplog: pytest.Lo
 
 @pytest.mark.long
 def test_a_stop_by_the_container_is_reported(begin: Begin) -> None:
-    cell = begin(f"{RUN} &\necho $! >/tmp/pid\nexec {SERVER}", {}, PYTHON, settle_ms=5000)
+    cell = begin(f"{RUN} &\necho $! >/tmp/pid\nexec {SERVER}", {}, PYTHON)
     cell.wait(2)
     cell.ask("[__import__('os').kill(int(Path('/tmp/pid').read_text()), 15)]")
     cell.wait(2)

@@ -151,7 +151,7 @@ def test_the_call_of_a_client_leaves_the_connections_of_a_daemon_open(cell: Daem
 
 @pytest.mark.parametrize("work", ["write('late')", "smtp()"])
 def test_owed_work_is_reported_if_a_read_or_a_restart_ends_it(cell: DaemonCell, work: str) -> None:
-    cell.active = [replica := cell.start(cell.describe(settle_ms=5000))]
+    cell.active = [replica := cell.start(cell.describe())]
     cell.run(f"threading.Timer(8, lambda: {work}).start()")
     if work == "smtp()":
         cell.stop_daemons()
@@ -382,7 +382,7 @@ def test_a_job_that_takes_long_to_fail_raises_the_alarm_too(cell: DaemonCell) ->
 
 
 def test_the_whole_horizon_passes_after_a_slow_reply(cell: DaemonCell) -> None:
-    cell.active = [cell.start(cell.describe(settle_ms=5000))]
+    cell.active = [cell.start(cell.describe())]
     cell.ask("time.sleep(0.7) or threading.Timer(5, lambda: write('late')).start()")
     assert len(cell.updates) == 1
 

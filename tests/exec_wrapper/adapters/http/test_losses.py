@@ -47,7 +47,7 @@ def test_a_malformed_report_changes_nothing(sites: Sites, arguments: list[str]) 
 
 
 def test_the_refusal_goes_with_the_state_and_each_manager_is_told(sites: Sites) -> None:
-    first, second = sites.start(), sites.start(stray_changes="refuse")
+    first, second = sites.start(), sites.start()
 
     def told() -> dict[str, str]:
         return {kind: text for kind, text in second.take_notices() if kind in (STRAY_CHANGES, WRITES_REFUSED)}

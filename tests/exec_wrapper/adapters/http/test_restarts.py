@@ -1,12 +1,16 @@
 """No process of the application outlives a change of the stores that it has not made."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.adapters.http.processes import is_alive
-from exec_wrapper.protocol.wire import STARTING, Notice
+from exec_wrapper.protocol import groups
+from exec_wrapper.protocol.description import Request
+from exec_wrapper.protocol.wire import STARTING, STRAY_CHANGE, Notice
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, execute_within, get, post
 
@@ -28,11 +32,11 @@ def late(request, start_response):
 """
 
 
-def started(sites: Sites, at_start: str = "echo started") -> GenericAdapter:
-    description = sites.describe()
+def started(sites: Sites, at_start: str = "echo started", **others) -> GenericAdapter:
+    description = sites.describe(**others)
     (sites.root / "sample_site.py").write_text(SITE)
     environment = {"STARTS": str(sites.root / "starts"), "AT_START": at_start}
-    changes = {"working_directory": str(sites.root), "environment": environment, "restart_on_rewind": True}
+    changes = {"working_directory": str(sites.root), "environment": environment}
     return sites.start(replace(description, processes=[replace(description.processes[0], **changes)]))
 
 
@@ -77,3 +81,40 @@ def test_the_manager_is_told_of_a_start_only_while_it_lasts(sites: Sites) -> Non
     adapter.rewind(cursor)
     execute(adapter, post("/b"))
     assert (told[0], told[-1]) == ((Notice(STARTING, "yes"), 1), (Notice(STARTING, ""), 2))
+
+
+RESERVES = 'echo started; echo block >> "$NOTES/blocks"'
+
+
+def blocks(adapter: GenericAdapter) -> int:
+    file = Path(adapter._description.environment["NOTES"], "blocks")
+    return len(file.read_text().split()) if file.exists() else 0
+
+
+@pytest.mark.parametrize("replace_workers", [False, True])
+def test_a_start_that_writes_is_part_of_the_next_request(sites: Sites, replace_workers: bool) -> None:
+    options = {"replace_workers": replace_workers, "warm_up": [Request("/warm")]}
+    active, other, passive = (started(sites, RESERVES, **options) for _ in range(3))
+    assert blocks(active) == 0
+    for request in (post("/a"), post("/b")):
+        cursor, outcome = active.cursor(), execute(active, request)
+        assert execute(other, request) == outcome
+        passive.apply_updates([SequencedUpdate(cursor, outcome.update)], cursor)
+    assert (blocks(active), state_parts(passive)) == (1, state_parts(active))
+
+    assert execute(passive, post("/c")).reply.endswith(b"\r\na b c")
+    assert blocks(passive) == 2
+    assert STRAY_CHANGE not in dict(passive.take_notices())
+
+
+@pytest.mark.parametrize("replace_workers", [False, True])
+def test_no_process_outlives_the_undo_of_its_start(sites: Sites, replace_workers: bool) -> None:
+    adapter = started(sites, RESERVES, replace_workers=replace_workers)
+    cursor, first = adapter.cursor(), execute(adapter, post("/a"))
+    adapter.rewind(cursor)
+    assert execute(adapter, post("/a")) == first
+    assert execute_within(adapter, get("/hang"), 200).update == b""
+    assert blocks(adapter) == 1
+    assert execute(adapter, groups.encode_envelope([post("/b"), post("/c")])).reply.endswith(b"\r\na b c")
+    assert blocks(adapter) == 2
+    assert STRAY_CHANGE not in dict(adapter.take_notices())

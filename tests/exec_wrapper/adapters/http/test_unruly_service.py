@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from exec_wrapper.adapter_contract import make_context, state_parts
+from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import Request
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
-from exec_wrapper.service_adapter import SequencedUpdate
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, execute_within, get, unruly
 from tests.needs import need
 from tests.tiers import long
@@ -126,9 +125,8 @@ def test_a_server_that_listens_before_it_has_loaded_its_data_gets_no_request_unt
       page = "loaded";
     });"""
     command = ["node", "-e", script, description.http_address.removeprefix("unix:")]
-    process = replace(description.processes[0], command=command, restart_on_rewind=True)
-    adapter = sites.start(replace(description, processes=[process], restart_after="request"))
-    assert [execute(adapter, get("/")).reply[-6:] for _ in range(2)] == [b"loaded"] * 2
+    adapter = sites.start(replace(description, processes=[replace(description.processes[0], command=command)]))
+    assert execute(adapter, get("/")).reply.endswith(b"loaded")
 
 
 @pytest.mark.long
@@ -142,26 +140,6 @@ def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> Non
         reply, update = execute_within(adapter, get(f"/{page}?left-by-{page}"), timeout_ms)
         assert (cause in reply, update, processes_with(f"left-by-{page}")) == (True, b"", [])
         assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
-
-
-@pytest.mark.long
-def test_a_timer_that_keeps_writing_reaches_no_update_and_no_snapshot(sites: Sites) -> None:
-    description = unruly(sites, {"TICKING": "1"})
-    ticking, passive, quiet = (
-        sites.start(description),
-        sites.start(unruly(sites, {"TICKING": "1"})),
-        sites.start(unruly(sites)),
-    )
-    for number in range(6):
-        request, context = get(f"/slow-write?note-{number}"), make_context(quiet.cursor())
-        outcome = quiet.execute(request, context)
-        assert ticking.execute(request, context) == outcome
-        passive.apply_updates([SequencedUpdate(context.sequence, outcome.update)], context.sequence)
-        ticking.sync()
-    assert state_parts(ticking) == state_parts(passive) == state_parts(quiet)
-    text = notices(ticking, STRAY_CHANGE)[0]
-    assert text.startswith("python")
-    assert text.endswith("changed notes: file ticks")
 
 
 def test_an_idle_adapter_undoes_a_stray_change(sites: Sites) -> None:
@@ -212,21 +190,10 @@ def test_a_request_may_not_write_more_than_the_disk_of_a_domain_holds(sites: Sit
     assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
 
 
-@pytest.mark.parametrize(("setting", "counts"), [long("never", "013"), ("write", "001"), long("request", "000")])
-def test_a_restart_resets_a_counter_in_memory(sites: Sites, setting: str, counts: str) -> None:
-    description = unruly(sites, restart_after=setting)
-    adapter = sites.start(replace(description, processes=[replace(description.processes[0], restart_on_rewind=True)]))
-    for name in ("a", "b", "", "c"):
-        execute(adapter, get(f"/count?{name}"))
-        if name != "a":  # The restart must also happen if the adapter is never idle.
-            adapter.prepare_next_request()
-    assert "".join(Path(description.environment["NOTES"], name).read_text() for name in "abc") == counts
-
-
-def test_a_write_to_a_file_whose_creation_was_undone_is_not_acknowledged(sites: Sites, caplog: Any) -> None:
+def test_a_file_that_the_start_creates_and_keeps_open_gets_its_writes(sites: Sites) -> None:
     adapter = sites.start(unruly(sites, {"KEPT": "1"}))
-    statuses = [execute(adapter, get(page)).reply.split()[1] for page in ("/", "/append?a", "/", "/append?b")]
-    assert (statuses, "create it in a step" in caplog.text) == ([b"200", b"500", b"200", b"500"], True)
+    for word in ("first", "second"):
+        assert word.encode() in execute(adapter, get(f"/append?{word}")).update
 
 
 def test_the_application_is_restarted_if_an_undo_replaces_a_file_that_it_has_open(sites: Sites) -> None:
@@ -241,7 +208,7 @@ def test_the_application_is_restarted_if_an_undo_replaces_a_file_that_it_has_ope
 
 def test_a_failed_warm_up_is_reported_and_the_service_still_runs(sites: Sites) -> None:
     adapter = sites.start(unruly(sites, warm_up=[Request("/broken"), Request("/")]))
-    assert adapter.take_notices() == [Notice(WARM_UP_FAILED, "the warm-up request for /broken returned status 500")]
+    assert notices(adapter, WARM_UP_FAILED) == ["the warm-up request for /broken returned status 500"]
     assert execute(adapter, get("/")).reply.startswith(b"HTTP/1.1 200 ")
 
 

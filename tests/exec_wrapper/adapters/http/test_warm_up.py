@@ -22,18 +22,11 @@ def late(request, start_response):
 """
 
 
-@pytest.mark.parametrize(
-    ("writes", "restarts", "is_warm"),
-    [
-        ("yes", False, True),
-        pytest.param("", True, True, marks=pytest.mark.long),
-        pytest.param("yes", True, False, marks=pytest.mark.long),
-    ],
-)
-def test_a_restart_repeats_the_warm_up_unless_its_write_could_be_remembered(sites: Sites, writes, restarts, is_warm):
-    description = sites.describe(warm_up=[Request("/warm")], restart_after_warm_up=restarts)
+@pytest.mark.parametrize(("writes", "is_warm"), [("", True), pytest.param("yes", False, marks=pytest.mark.long)])
+def test_a_restart_repeats_the_warm_up_unless_its_write_could_be_remembered(sites: Sites, writes, is_warm):
+    description = sites.describe(warm_up=[Request("/warm")])
     (sites.root / "sample_site.py").write_text(SITE)
-    changes = {"working_directory": str(sites.root), "environment": {"WRITES": writes}, "restart_on_rewind": True}
+    changes = {"working_directory": str(sites.root), "environment": {"WRITES": writes}}
     adapter = sites.start(replace(description, processes=[replace(description.processes[0], **changes)]))
     cursor, first = adapter.cursor(), execute(adapter, get("/page"))
     assert first.reply.endswith(b"seen /warm /page" if is_warm else b"seen /page")

@@ -69,7 +69,6 @@ def test_an_ordinary_project_needs_nothing_else() -> None:
         "memory_mib": 1024,
         "request_timeout_s": 90,
         "warm_up": ["/up"],
-        "settle_s": 5,
         "state": ["/app/media"],
         "container": {
             "image": "127.0.0.1:9/shop:1",
