@@ -8,7 +8,6 @@ cell and its proxy.
 import argparse
 import asyncio
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -180,7 +179,7 @@ def _starting_code_of(checkout: Path) -> Iterator[None]:
         sys.executable = own
 
 
-def _side(stack: ExitStack, one: Load, checkout: Path, directory: Path, images: Path, real_clock: bool) -> Side:
+def _side(stack: ExitStack, one: Load, checkout: Path, directory: Path, images: Path) -> Side:
     file, service = directory / CELL_FILE, one.service
     if file.exists():  # of a killed run
         MeasuredCell(load(file)).down(purge=True)
@@ -199,8 +198,6 @@ def _side(stack: ExitStack, one: Load, checkout: Path, directory: Path, images: 
         file.write_text(tomlkit.dumps(document))
         stack.callback(shutil.rmtree, directory)
         is_described = (description := directory / "service.toml").exists()
-        if is_described and real_clock:
-            description.write_text(re.sub(r"(?m)^settle_s = .*\n", "", description.read_text()))
         _spare("image", "build", str(directory) if is_described else service, f"--directory={catalog}")
         cell = MeasuredCell(load(file))
         stack.callback(cell.down, purge=True)
@@ -245,7 +242,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.checkouts", description=__doc__)
     parser.add_argument("checkout", type=Path, help="the other checkout; run `make compile` in both")
     parser.add_argument("--load", action="append", choices=LOADS, help="repeatable; default: all")
-    parser.add_argument("--real-clock", action="store_true", help="omit settle_s")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--session-s", type=float, default=3.0)
     parser.add_argument("--directory", type=Path, default=data_directory() / "bench/checkouts")
@@ -272,7 +268,6 @@ def main() -> None:
                         checkout,
                         directory / side,
                         options.images.absolute(),
-                        options.real_clock,
                     )
                     for side, checkout in checkouts.items()
                 }

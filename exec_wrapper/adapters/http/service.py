@@ -157,6 +157,7 @@ class Service:
         seed = hashlib.sha256(b"start " + context.seed).digest()
         try:
             with self.shim.request(context.timestamp_us - _START_LEAD_US, seed):
+                self.shim.mark_start()
                 self.start_application()
         except StartFailed as error:
             raise RequestFailed(str(error)) from error

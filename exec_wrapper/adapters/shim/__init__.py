@@ -359,6 +359,10 @@ class Shim:
                 # Two threads may have listed a file at once. The shim then keeps the first entry up to date.
                 self.set_file_times({(file.device, file.inode, file.user): file.time_us for file in reversed(files)})
 
+    def mark_start(self) -> None:
+        """Say that the open request starts the application, whose processes outlive it and so keep their real ids."""
+        self._page.pid_offset = 2**32 - 1
+
     def begin(self, timestamp_us: int, seed: bytes) -> None:
         """Publish a request's time and seed until the next request."""
         self._memory[_PER_REQUEST], self._page.foreign_count = _ZEROS, 0

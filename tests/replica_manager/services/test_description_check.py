@@ -35,7 +35,7 @@ REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-descript
         (SECRETS + SERVED.replace("true", "false"), 5, "write serve = true"),
         (SECRETS + SERVED.replace("true", '"yes"'), 5, "true"),
         (SECRETS + SERVED.replace('"a"', '"postgres"'), 4, "postgres"),
-        (TOP + 'server = "kept"\nsettle_s = 5\n' + PHP, 4, 'cannot be combined with server = "kept"'),
+        (TOP + 'server = "kept"\nreads = ["/"]\n' + PHP, 4, 'cannot be combined with server = "kept"'),
         (TOP + "[php]\n", 3, "`root` is missing"),
         (TOP + PHP + "packages = []", 5, "it belongs at the top of the file"),
         (TOP + 'pakages = ["a2"]\n' + PHP, 3, "did you mean `packages`?"),

@@ -15,10 +15,10 @@ pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.long]
 COMMON = """
 packages = ["apache2-bin", "media-types", "nginx-light", "nodejs", "node-uuid", "unicorn"]
 state = ["/var/lib/probe"]
+server = "replaceable"
 """
 SITES = {
     "rack": """
-restart_after = "request"
 [rack]
 directory = "/srv"
 [[file]]
@@ -26,7 +26,7 @@ path = "/srv/config.ru"
 content = '''
 require "securerandom"
 run(lambda do |_|
-  File.write("/var/lib/probe/last", text = "#{Time.now.to_i} #{$count = $count.to_i + 1} #{rand} #{SecureRandom.uuid}")
+  File.write("/var/lib/probe/last", text = "#{Time.now.to_i} #{rand} #{SecureRandom.uuid}")
   [200, {}, [text]]
 end)
 '''
@@ -41,13 +41,12 @@ content = '''
 const uuid = require("uuid");
 require("http").createServer((_, reply) => {
   const text = `${Math.floor(Date.now() / 1000)} ${Math.random()} ${uuid.v4()}`;
+  require("fs").writeFileSync("/var/lib/probe/last", text);
   reply.end(text);
-  setTimeout(() => require("fs").writeFileSync("/var/lib/probe/last", text), 50);
 }).listen(process.env.PORT, "127.0.0.1");
 '''
 """,
     "apache": """
-restart_after = "request"
 [apache]
 cgi = { "/page" = "/srv/page" }
 [[file]]

@@ -84,7 +84,7 @@ int pthread_create(pthread_t *thread, const pthread_attr_t *attributes, void *(*
 }
 
 static void number_process(void) {
-    process.born_generation = has_joined() ? process.generation : 0;
+    process.born_generation = has_joined() && !is_ordered_start() ? process.generation : 0;
     process.number = process.born_generation ? 1 + count(&page->process_count) : 0;
     self.accepted_generation = self.has_written = 0;
 }

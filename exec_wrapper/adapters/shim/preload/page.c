@@ -97,6 +97,7 @@ static uint32_t program_hash(void) { return process.program_hash; }
 static bool is_application(void) { return page && !is_database; }
 static bool in_application(void) { return !is_database && in_request(); }
 static bool has_joined(void) { return in_application() && process.generation == self.generation && process.mode != DAEMON; }
+static bool is_ordered_start(void) { return page->pid_offset == UINT32_MAX; } /* Its processes outlive it. */
 static bool has_accepted(void) { return self.accepted_generation && self.accepted_generation == open_generation(); }
 
 static void *map_page(const char *path) {

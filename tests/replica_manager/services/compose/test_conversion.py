@@ -227,7 +227,6 @@ def test_an_image_is_a_project_of_one_service_but_a_mistyped_word_is_not() -> No
     assert "wordpress" in CliRunner().invoke(new, ["a", "--from", "wordpres", "--offline"]).output
     CliRunner().invoke(new, ["a", "--from", "shop:1", "--port", "81", "--offline"], catch_exceptions=False)
     assert 'image = "shop:1"\nport = 81' in Path("a/service.toml").read_text()
-    assert "settle_s = 5" in Path("a/service.toml").read_text()
 
 
 @pytest.mark.parametrize(
