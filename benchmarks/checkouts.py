@@ -197,7 +197,7 @@ def _side(stack: ExitStack, one: Load, checkout: Path, directory: Path, images: 
             document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         file.write_text(tomlkit.dumps(document))
         stack.callback(shutil.rmtree, directory)
-        is_described = (description := directory / "service.toml").exists()
+        is_described = (directory / "service.toml").exists()
         _spare("image", "build", str(directory) if is_described else service, f"--directory={catalog}")
         cell = MeasuredCell(load(file))
         stack.callback(cell.down, purge=True)
