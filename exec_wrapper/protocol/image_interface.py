@@ -7,6 +7,8 @@ ADAPTER_COMMAND = ("python3", "-m", "exec_wrapper.adapters")
 DESCRIBE_COMMAND = ("python3", "-m", "exec_wrapper.adapters.describe")
 OUTSIDE_DOMAIN_VARIABLE = "SPARE_OUTSIDE_DOMAIN"
 """Set in a build and in a temporary instance, where the guest's root user is that of the host."""
+GUARD_VARIABLE = "SPARE_GUARDS_FILES"
+"""If set, a temporary instance refuses writes outside the stores, as a domain does."""
 
 NOTES_LOGGER = "exec_wrapper.adapters.dumps"
 """The host shows the lines of this logger to the operator."""

@@ -13,7 +13,7 @@ from exec_wrapper.adapters.container.tree import Tree
 from exec_wrapper.adapters.errors import UnreplicatedWrite, UnseenMapping
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
-from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
+from exec_wrapper.protocol.image_interface import GUARD_VARIABLE, OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.stores.files.selection import selections
 
 _LOCK_BYTES_MAX = 16
@@ -27,7 +27,8 @@ class UnreplicatedFiles:
         container = description.container
         self._shim, self._stores = shim, selections(description)
         self._tree = Tree(container.root) if container else None
-        self._is_on = OUTSIDE_DOMAIN_VARIABLE not in os.environ  # A rehearsal watches these writes, and names them all.
+        self._is_on = OUTSIDE_DOMAIN_VARIABLE not in os.environ or GUARD_VARIABLE in os.environ
+        """It is off in most instances of a rehearsal, which watches these writes and names them all."""
         own = [directory.path for process in description.processes for directory in process.directories]
         shim.exclude_paths(map(self._real_path, container.excluded if container else description.excluded_paths + own))
 
