@@ -47,6 +47,7 @@ nav:
       - install.md
   - Serve:
       - serve/wrap.md
+      - serve/kept-servers.md
       - serve/compose.md
       - serve/containers.md
       - serve/java.md
@@ -54,7 +55,6 @@ nav:
       - serve/databases.md
       - serve/mail-calls-jobs.md
       - serve/background.md
-      - serve/kept-servers.md
       - serve/environment.md
       - serve/postgresql.md
       - serve/postgresql-transactions.md
@@ -160,6 +160,7 @@ nav:
               - internals/rules/outside.md
               - internals/rules/daemons.md
               - internals/rules/kept-servers.md
+              - internals/rules/replaceable-servers.md
               - internals/rules/versions.md
           - pbft and rebft:
               - internals/rules/pbft-assumptions.md

@@ -1,8 +1,8 @@
 """Remembers that local domains have reported lost writes, until the operator acknowledges that.
 
-A report is only a domain's claim. Alone, it changes the health of its own server. If the domain's description has
-`stray_changes = "refuse"`, the report also *counts*: the server has it ordered, and the replicas refuse writes after
-those of `f + 1` domains. See `exec_wrapper/adapters/outside/losses.py`.
+A report is only a domain's claim. Alone, it changes the health of its own server. If the domain has asked for it
+with a notice, the report also *counts*: the server has it ordered, and the replicas refuse writes after those of
+`f + 1` domains. See `exec_wrapper/adapters/outside/losses.py`.
 """
 
 from collections.abc import Callable
