@@ -219,10 +219,14 @@ def _caused(base: Run, added: Sequence[Remedy], run: Run) -> list[Finding]:
 
 
 def _new_findings(before: Result, after: Result) -> list[Finding]:
-    """Return the findings at requests that had none. Elsewhere, one difference may have concealed another."""
+    """Return the findings at requests that had none. Elsewhere, one difference may have concealed another.
+
+    So may a file outside the stores, since no write is refused in a rehearsal that has seen one.
+    """
     affected = {step for finding in before.divergences for _, step in finding.sightings}
     clean = {(instance, step) for instance, step in before.compared if step not in affected}
     candidates = [finding for finding in after.problems if finding.sightings & clean]
+    candidates = [finding for finding in candidates if finding.cause is not Cause.REFUSED_WRITE]
     return [finding for finding in candidates if not any(map(finding.resembles, before.problems))]
 
 

@@ -10,6 +10,8 @@ from exec_wrapper.stores.files.names import is_data
 
 DIAGNOSTIC: Final = "diagnostic"
 """The name of the instance that repeats single requests after restarts."""
+KEPT: Final = "kept"
+"""The name of the instance that runs a replaceable server as a kept one."""
 FILES_MAX: Final = 50
 """The maximum number of files that one finding remembers."""
 ERROR_REQUESTS_MAX: Final = 5
@@ -47,6 +49,9 @@ class Cause(Enum):
     FIRST_REQUEST = "first-request"
     ADDRESSES = "address-order"
     WORKERS = "several-workers"
+    NOT_REPLACEABLE = "not-replaceable"
+    UNCONFIRMED = "not-confirmed"
+    REFUSED_WRITE = "refused-write"
     DAEMON = "daemon-cannot-run"
 
     @property
@@ -87,11 +92,24 @@ _EXPLANATIONS = {
     ),
     Cause.UNLISTED_FILE: Explanation(
         "the service writes a file outside its `state` directories",
-        "Add the directory to `state`, unless the service can lose the file at any time.",
+        "Add the directory to `state`, or the file to `state_exclude` if the service can lose it. "
+        "Otherwise a cell refuses the request, except for a log, a cache or a temporary file.",
     ),
     Cause.BACKGROUND: Explanation(
         "a thread or process changes the state after its request has finished",
         f"A cell undoes such a change, and then refuses further writes. {_KEEP}",
+    ),
+    Cause.NOT_REPLACEABLE: Explanation(
+        "the server changes a store outside a request, so it cannot be replaced between two",
+        f"{_KEEP} If the file is not needed, list it under `state_exclude`.",
+    ),
+    Cause.UNCONFIRMED: Explanation(
+        "the server fails when it is run as a kept one, so its timers were not examined",
+        "Make sure that it has no timer or thread that writes. A cell refuses further writes once one has.",
+    ),
+    Cause.REFUSED_WRITE: Explanation(
+        "a cell refuses the request, because it creates, changes or removes a file outside the stores",
+        "Add the directory to `state`, or the file to `state_exclude` if the service can lose it.",
     ),
     Cause.DAEMON: Explanation(
         "a background process does not do its work in a cell", "See docs/reference/background.md#what-cannot-run."
@@ -222,8 +240,9 @@ class Finding:
     @property
     def unlisted_data(self) -> list[str]:
         """The files outside the stores that are not named like logs, caches or temporary files."""
-        files = self.files if self.cause is Cause.UNLISTED_FILE else []
-        return list(filter(is_data, files))
+        if self.cause is Cause.REFUSED_WRITE:
+            return self.files
+        return list(filter(is_data, self.files)) if self.cause is Cause.UNLISTED_FILE else []
 
     def resembles(self, other: Finding) -> bool:
         """Return whether a finding of another rehearsal with the same requests may be this one."""
@@ -322,6 +341,12 @@ class Result:
     """One for each step of the traffic. The requests that the rehearsal adds at its end have none."""
     compared: set[tuple[str, int]] = field(default_factory=set)
     """Each instance and step that could have shown a finding."""
+    is_kept: bool = False
+    """Whether the server is kept."""
+    own_write_count: int = 0
+    """The number of runs in which a kept server has changed the state without a request."""
+    forgotten_pages: list[str] = field(default_factory=list)
+    """The requests to which a kept server has given another reply after a graceful restart."""
     disposable_stores: list[str] = field(default_factory=list)
     """The stores that the traffic need not write to: those for logs and caches, and those that `excuse` has added."""
 
@@ -355,7 +380,9 @@ class Result:
         if Cause.DAEMON in causes:
             doubts.append("Some background work cannot run.")
         if any(warning.unlisted_data for warning in self.warnings):
-            doubts.append("A cell would lose the files outside the stores.")
+            doubts.append("A cell would refuse the requests that write outside the stores.")
+        if Cause.UNCONFIRMED in causes:
+            doubts.append("The server is not shown to be replaceable.")
         if Cause.COVERAGE in causes:
             doubts.append("The replay got other statuses than the recorded session.")
         if self.is_complete and not any(outcome.status < 300 or outcome.is_change for outcome in self.outcomes):

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from exec_wrapper.protocol.http_messages import ERROR_HEADER
 from exec_wrapper.protocol.operator_requests import PREFIX, decode_operator_request
 
 _REQUEST_LINE_BYTES_MAX: Final = 2000
@@ -24,6 +25,16 @@ class Reply(NamedTuple):
         """Return the values of the header lines with the lower-case `name`."""
         lines = (line.partition(":") for line in self.head.decode("latin-1").split("\r\n")[1:])
         return [value.strip() for key, _, value in lines if key.lower() == name]
+
+    @property
+    def errors(self) -> list[str]:
+        """The adapter's names for the error, if it has answered in place of the service."""
+        return self.headers(ERROR_HEADER.decode().lower())
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether the adapter has answered with a server error."""
+        return self.status >= 500 and bool(self.errors)
 
 
 def split_reply(data: bytes) -> Reply:

@@ -25,7 +25,8 @@ from replica_manager.services.rehearsal.places import inner
 
 _ACCESS, _MODIFY, _OPEN_EXEC = 0x1, 0x2, 0x1000
 _INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK
-_MARK_FLAGS: Final = 0x1 | 0x10  # FAN_MARK_ADD | FAN_MARK_MOUNT
+_MARK_FLAGS: Final = 0x1 | 0x4 | 0x100  # FAN_MARK_ADD | FAN_MARK_DONT_FOLLOW | FAN_MARK_FILESYSTEM
+"""A kept server has a mount namespace of its own, so a mark on a mount would miss it."""
 _EVENT: Final = struct.Struct("=IBBHQii")
 _EVENTS_PER_READ: Final = 128
 """Kept small, because every event that is read holds an open file descriptor."""
@@ -63,7 +64,7 @@ class Observer:
         self._events = _LIBC.fanotify_init(_INIT_FLAGS, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         mask = ctypes.c_uint64(_ACCESS | _MODIFY | _OPEN_EXEC)
         for mount in _MOUNTS if self._events >= 0 else ():
-            _LIBC.fanotify_mark(self._events, _MARK_FLAGS, mask, -1, bytes(self._process / "root" / mount))
+            _LIBC.fanotify_mark(self._events, _MARK_FLAGS, mask, -1, os.fsencode(f"{self._process}/root/{mount}"))
 
     def begin(self) -> None:
         """Start observing a request, and discard the events since the previous one."""

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from exec_wrapper.adapters.outside.ledger import HEAD_START_US
 from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import ANY_HOST
@@ -30,6 +31,8 @@ from replica_manager.services.site import Site
 
 CANNED: Final = m.Answer(200, [("Content-Type", "application/json")], b"{}")
 CONTACTS_MAX: Final = 200
+_BACKGROUND_CALLS_MAX: Final = 20
+"""After one run. An answer may cause the next call without end."""
 _ANY_METHOD: Final = "*"
 """In the notice about a host that has no rule. The call has failed before the service could send its request."""
 _EFFECT_REMARK: Final = '  # or "lookup" for a login, "deferred" for a webhook'
@@ -58,7 +61,20 @@ class CannedGateway:
 
     def complete(self, reply: bytes, number: int, order: Order) -> bytes:
         """Answer the calls of request `number`, given its first reply. Return the reply that its client would get."""
-        while self._can_sign and (status := m.read_status(reply)) is not None:
+        return self._complete(m.read_status(reply), reply, number, order)
+
+    def answer_background_calls(self, number: int, order: Order, pass_time: Callable[[float], object]) -> None:
+        """Answer the calls of a kept server for which no client waits. `pass_time` takes seconds."""
+        for _ in range(_BACKGROUND_CALLS_MAX if self.site and self.site.description.outside else 0):
+            pass_time(HEAD_START_US / 1e6)  # No call is listed earlier.
+            if not (calls := self._listing(order).calls):
+                pass_time(-HEAD_START_US / 1e6)
+                return
+            for identity, step in calls:
+                self._complete(m.Status(m.PARKED, identity, step), b"", number, order)
+
+    def _complete(self, status: m.Status | None, reply: bytes, number: int, order: Order) -> bytes:
+        while self._can_sign and status is not None:
             if status.state in (m.ENDED, m.ABANDONED):
                 return status.body
             claim = m.Message(m.CLAIM, status.id, status.step, secrets.token_hex(16))
@@ -71,6 +87,7 @@ class CannedGateway:
             self.note_call(call.describe(), number)
             prefix = max((url for url in self.answers if call.url.startswith(url)), key=len, default="")
             reply = self._signed(claim._replace(kind=m.RESUME, answer=m.pack(self.answers.get(prefix, CANNED))), order)
+            status = m.read_status(reply)
         return reply
 
     def empty_outbox(self, number: int, order: Order) -> None:
@@ -90,9 +107,11 @@ class CannedGateway:
 
     def poll(self, order: Order) -> list[tuple[str, str]]:
         """Let the adapter abandon expired calls. Return each worker that has a job, with that job's token."""
+        return [(worker, token) for worker, token in self._listing(order).jobs]
+
+    def _listing(self, order: Order) -> m.Listing:
         status = m.read_status(self._signed(m.Message(m.LIST), order)) if self._can_sign else None
-        jobs = m.unpack(m.Listing, status.body).jobs if status is not None and status.state == m.LISTED else ()
-        return [(worker, token) for worker, token in jobs]
+        return m.unpack(m.Listing, status.body) if status is not None and status.state == m.LISTED else m.Listing()
 
     def job(self, worker: str, token: str, failure: str = "") -> Callable[[int], bytes]:
         """Return what makes the request that runs a job of `poll`, or that reports its failure."""

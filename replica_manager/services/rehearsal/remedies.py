@@ -55,7 +55,7 @@ _WORKER_VARIABLE: Final = re.compile(r"WEB_CONCURRENCY|(?:\w+_)?(?:WORKERS|PROCE
 _HISTORY: Final = (Cause.MEMORY, Cause.FIRST_REQUEST, Cause.ORDER)
 """The causes that point to an effect of earlier requests. Those in `_CHANCE` point to randomness."""
 _CHANCE: Final = (Cause.RANDOM, Cause.ORDER, Cause.PROCESS, Cause.UNLISTED_FILE)
-_LASTING: Final = (Cause.BACKGROUND, Cause.UNFINISHED, Cause.START_TIME, Cause.DURATION)
+_LASTING: Final = (Cause.NOT_REPLACEABLE, Cause.BACKGROUND, Cause.UNFINISHED, Cause.START_TIME, Cause.DURATION)
 """The causes that point to work which outlives its request, or to a clock which does."""
 _KEPT_COST: Final = "Every domain executes each request: four executions instead of two, with f = 1."
 _STATE_COST: Final = "These files become data. An existing cell needs `spare service dump` and `import`."
@@ -89,8 +89,7 @@ def _has(service: ServiceDescription, setting: Setting) -> bool:
 
 def _more_state(finding: Finding, result: Result, service: ServiceDescription, root: Path) -> Iterator[Remedy]:
     """Propose further paths for `state`: all data, and a cache or temporary file if a diverging request has read it."""
-    warned = [warning for warning in result.warnings if warning.cause is Cause.UNLISTED_FILE]
-    data = [path for warning in warned for path in warning.unlisted_data]
+    data = [path for warning in result.warnings for path in warning.unlisted_data]
     read = [path for path in finding.files if finding.instances and not _store_with(path, service)]
     is_lasting = not all(map(is_temporary, finding.unlisted_data))
     wanted = [(data if is_lasting else [], _Rank.STATE), (finding.unlisted_data, _Rank.REPLIES)]
@@ -158,7 +157,7 @@ def _exclusions(finding: Finding, service: ServiceDescription) -> Iterator[Remed
     subject, store = finding.subject, _store_with(finding.subject, service)
     is_binary = any(b"\0" in (excerpt.expected or b"") + (excerpt.actual or b"") for excerpt in finding.excerpts)
     # Of a stray change, nothing is known but the name.
-    is_vague = finding.cause is Cause.BACKGROUND and subject.endswith("/log")
+    is_vague = finding.cause in (Cause.BACKGROUND, Cause.NOT_REPLACEABLE) and subject.endswith("/log")
     if store and store != subject and is_log(subject) and not (is_binary or is_vague):
         cost = "Each replica has its own log, which is lost when the replica is replaced."
         yield Remedy((Setting(("state_exclude",), (subject,), extends=True),), _Rank.EXCLUDED_LOG, cost)

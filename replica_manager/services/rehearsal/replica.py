@@ -13,6 +13,7 @@ from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal.diagnosis import Observation
 from replica_manager.services.rehearsal.findings import Difference
+from replica_manager.services.rehearsal.messages import Reply, printable
 from replica_manager.services.rehearsal.observer import Observer
 from replica_manager.services.wrapper_client import PART_BYTES_MAX
 
@@ -110,7 +111,14 @@ class Replica:
         self._observer: Observer | None = None
         self.lives: set[int] = set()
         """The daemons that are alive in this instance, each by the number of the request that started it."""
-        self._start_files = frozenset(instance.written_files())
+        self.has_own_state = False
+        """Whether one of its updates since the last `fill` was not that of the warm instance."""
+        self.note_start()
+
+    def note_start(self) -> None:
+        """Take all files that were written so far for those of a start, and forget what was observed."""
+        self.close()
+        self._start_files = frozenset(self.instance.written_files())
 
     def close(self) -> None:
         """Stop observing."""
@@ -144,9 +152,24 @@ class Replica:
         """Load the warm instance's state at `cursor` from a snapshot and the later updates, and sync it to disk."""
         start = max(known for known in self._transcript.snapshot_cursors if known <= cursor)
         self.lives.clear()
+        self.has_own_state = False
         self.wrapper.set_state(start, self._transcript.snapshot(start))
         self.apply_until(cursor)
         self.wrapper.sync()
+
+    def cause_of_failure(self, reply: Reply) -> str:
+        """Return why the adapter has answered the last request with an error."""
+        marker = f"undoing request {self.wrapper.cursor - 1}: "  # logged by the adapter's `Runner`
+        before, _, after = self.instance.console().rpartition(marker)
+        cause = after.partition("\n")[0] if before else printable(reply.body.strip())
+        own = [line for line in before.splitlines()[-2:-1] if reply.status == 502 and "exec_wrapper" not in line]
+        return cause + "".join(f"; the service's last output: {printable(line.encode())}" for line in own)
+
+    def labels_of(self, update: bytes) -> list[str]:
+        """Return the rows and files that an update changes."""
+        path = self._transcript.path("compared", 0)
+        path.write_bytes(update)
+        return [label for label, _ in _items(self._describe("update", path, 0))]
 
     def compare_updates(self, expected: bytes, actual: bytes) -> list[Difference]:
         """Return the first rows and files in which two updates differ."""

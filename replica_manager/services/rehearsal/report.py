@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from replica_manager.services.rehearsal.cures import TRIALS_MAX, Search
-from replica_manager.services.rehearsal.findings import Excerpt, Finding, Result, grouped
+from replica_manager.services.rehearsal.findings import Cause, Excerpt, Finding, Result, grouped
 from replica_manager.services.rehearsal.messages import printable
 
 WIDTH: Final = 80
@@ -14,6 +14,13 @@ _LABEL_WIDTH: Final = 16
 _CONTEXT_WIDTH: Final = 20
 _REQUEST_WIDTH: Final = 3 * WIDTH
 _LISTED_MAX: Final = 8
+_KEPT: Final = "The server is kept: each request costs four executions, with f = 1."
+_REPLACEABLE: Final = "The server is replaceable: each request costs two executions, with f = 1."
+_REFUTED: Final = "The server is run as replaceable, at two executions of each request, but needs to be kept, at four."
+_FORGOTTEN: Final = (
+    "After a graceful restart, the reply to {} was different. "
+    "What the server has only in memory is lost at each such restart, as in a recovery."
+)
 
 
 def render_text(result: Result, search: Search | None = None, fixed_file: str = "") -> str:
@@ -32,9 +39,10 @@ def render_text(result: Result, search: Search | None = None, fixed_file: str = 
 
 def announcement(finding: Finding, *, is_first: bool, is_explained: bool) -> str:
     """Return the progress message for a new divergence. That of the first has all that is known so far."""
-    place = finding.excerpts[0].place if finding.excerpts else finding.cause.value
+    place = finding.excerpts[0].place if finding.excerpts else f"{finding.cause.value} {finding.subject}".strip()
     lines = [*_observed_lines(finding), *(_cause_lines(finding) if is_explained else ())] if is_first else []
-    return "\n".join([f"{finding.number}: DIVERGENCE: {printable(place.encode())}", *lines])
+    number = f"{finding.number}: " if finding.number else ""
+    return "\n".join([f"{number}DIVERGENCE: {printable(place.encode())}", *lines])
 
 
 def to_document(result: Result, search: Search | None = None, fixed_file: str = "") -> dict[str, Any]:
@@ -45,9 +53,13 @@ def to_document(result: Result, search: Search | None = None, fixed_file: str = 
     remedies = search.best.remedies if search else ()
     return {
         "service": result.service,
+        "server": "kept" if result.is_kept else "replaceable",
+        "executions": 4 if result.is_kept else 2,
         "complete": result.is_complete,
         "requests": result.request_count,
         "writes": result.write_count,
+        "writes_without_request": result.own_write_count,
+        "changed_by_restart": result.forgotten_pages,
         "ready": result.is_ready,
         "methods": result.methods,
         "store_writes": result.store_writes,
@@ -184,14 +196,19 @@ def _summary_lines(result: Result) -> list[str]:
     divergences, warnings = grouped(result.divergences), grouped(result.warnings)
     counts = f"{_count(len(divergences), 'divergence')}, {_count(len(warnings), 'warning')}"
     idle = ", ".join(name for name, count in result.daemon_writes.items() if not count)
-    again = "Fix these findings and run" if divergences else "Run"
+    again = "Fix these findings and run" if divergences or warnings else "Run"
+    is_refuted = any(finding.cause is Cause.NOT_REPLACEABLE for finding in divergences)
+    own = result.own_write_count
     sentences = [
+        _KEPT if result.is_kept else _REFUTED if is_refuted else _REPLACEABLE,
         f"Replayed {_count(result.request_count, 'request')}; {result.write_count} changed the state.",
+        f"The server also changed it in {_count(own, 'run')} without a request." if own else "",
         f"Methods: {_counted(result.methods)}." if result.methods else "",
         f"Statuses: {_counted(result.statuses)}." if result.statuses else "",
         f"Writes by store: {_counted(result.store_writes)}." if result.store_writes else "",
         f"Writes by daemon: {_counted(result.daemon_writes)}." if result.daemon_writes else "",
         f"The work of {idle} was not tested. If it had any, check that it gets done in a cell." if idle else "",
+        _FORGOTTEN.format(_listed(result.forgotten_pages)) if result.forgotten_pages else "",
         "" if result.is_complete else f"The rehearsal stopped early. {again} it again.",
         *result.doubts,
     ]

@@ -4,12 +4,19 @@
     state-filled  executes every request, and loads the warm instance's snapshot before requests 1, 5, 17, 65, ...
     woken         alternates between applying the warm instance's updates and executing, like a passive replica
 
+A kept server has two lives instead, with a graceful restart after the traffic. `state-filled` executes both, and loads
+a snapshot before each. `woken` applies the first, and executes the second. Any other server that could work outside a
+request runs on a further instance as a kept one; see `confirmation`.
+
+`state-filled` refuses writes outside the stores as a cell does, unless the warm instance has already shown some.
+
 With live traffic, a further instance repeats each request at once, so that a divergence shows while the operator works.
 
 The messages that answer a request's calls, empty the outbox and run jobs are requests too, and are compared likewise.
 
 An instance that diverges is reset to the warm instance's state, so that one cause is not reported again for every later
-request. If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
+request. A kept server would not survive that, so it goes on with its own state.
+If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
 Findings with the same symptom are counted as one, and examined once.
 
 A *number* is the position of a request in the transcript. A *step* is a client's request with the calls and jobs that
@@ -22,17 +29,19 @@ import re
 import secrets
 import tempfile
 import time
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from http import HTTPStatus
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, Description
-from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
-from exec_wrapper.protocol.operator_requests import JOB, RESTART, RUN, SERVER, OperatorRequest
+from exec_wrapper.protocol.description import KEEPS_SERVER_VARIABLE, NO_READS_VARIABLE, OUTSIDE_STORE, Description
+from exec_wrapper.protocol.http_messages import WORK_NOT_FINISHED
+from exec_wrapper.protocol.image_interface import GUARD_VARIABLE
+from exec_wrapper.protocol.operator_requests import JOB, SERVER, OperatorRequest
 from exec_wrapper.protocol.outside_messages import DAEMON
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
@@ -40,6 +49,7 @@ from exec_wrapper.protocol.wire import (
     SEED_BYTES,
     STRAY_CHANGE,
     UNLISTED_CALL,
+    UNREPLICATED_FILE,
     WARM_UP_FAILED,
 )
 from exec_wrapper.stores.files.names import is_disposable
@@ -49,6 +59,7 @@ from replica_manager.records.state_files.state_file import StateFile
 from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal import places
+from replica_manager.services.rehearsal.confirmation import Confirmation, needs_confirmation
 from replica_manager.services.rehearsal.daemons import DaemonRuns
 from replica_manager.services.rehearsal.diagnosis import (
     Diagnosis,
@@ -63,6 +74,7 @@ from replica_manager.services.rehearsal.diagnosis import (
 from replica_manager.services.rehearsal.findings import (
     DIAGNOSTIC,
     FILES_MAX,
+    KEPT,
     Cause,
     Difference,
     Excerpt,
@@ -71,11 +83,12 @@ from replica_manager.services.rehearsal.findings import (
     grouped,
     refusal_hint,
 )
-from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
+from replica_manager.services.rehearsal.messages import Reply, encode_request, printable, request_line, split_reply
 from replica_manager.services.rehearsal.outside import CannedGateway
 from replica_manager.services.rehearsal.progress import Progress
 from replica_manager.services.rehearsal.replica import Execution, Replica, Request, Transcript
 from replica_manager.services.rehearsal.report import announcement
+from replica_manager.services.rehearsal.server_runs import DAY_OF_PAUSES_S, START_S, ServerRuns
 from replica_manager.services.rehearsal.session import Session, outcome_of
 
 WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
@@ -104,10 +117,10 @@ _JOB_ROUNDS_MAX: Final = 20
 _ALL_EXPIRED_US: Final = 2 * 3600 * 1_000_000
 """Later than the deadline of any call."""
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
-_TIMER_STEPS_S = (1, 5, 60, 3600, 86400)
-_STOP_STEPS_MAX = 600
-_RUN_SERVER = OperatorRequest(JOB, SERVER, [RUN]).encode()
-_RESTART_SERVER = OperatorRequest(JOB, SERVER, [RESTART]).encode()
+_AT_STOP: Final = "because the server was stopping"
+"""Ends the notice about a call that only the rehearsal's own stop has prevented."""
+_PAGES_MAX: Final = 8
+"""This many of the last pages are requested again before and after a kept server's restart."""
 
 
 class InitialState(NamedTuple):
@@ -131,7 +144,7 @@ class _Stopped(Exception):
 
 
 class _Repetitive(Exception):
-    """Raised to stop one instance that only repeats known findings."""
+    """Raised to stop one instance that only repeats known findings, or has lost its kept server."""
 
 
 class Retest(NamedTuple):
@@ -171,7 +184,8 @@ class Rehearsal:
         `report` gets a line for each stage and finding. `report_progress`, which defaults to it, gets one whenever
         there has been none for a while.
         """
-        self._session, self._retest = session, retest or Retest()
+        self._given_session, self._retest = session, retest or Retest()
+        self._is_recording = True
         self._step = 0
         self._steps = [0]
         """For each number, the step to which it belongs. Settings can change the numbers, but not the steps."""
@@ -191,11 +205,21 @@ class Rehearsal:
         self._is_listening = False
         self._daemons = DaemonRuns(self._poll, self._run_daemon, self._pass_time)
         self._life = 0
-        self._is_server_stopping = False
         self._lives: dict[int, int] = {}
         """For each request that needs a daemon's memory, and for each start, the number of that start."""
         self._starts: dict[str, int] = {}
         """For each daemon, the number of its latest start."""
+        self._server = ServerRuns(self._run_server, self._pass_time)
+        self._awaits_server = False
+        """Whether a kept server has yet to finish its start."""
+        self._server_starts: set[int] = set()
+        """The numbers of the runs that belong to such a start."""
+        self._pages: dict[str, bytes] = {}
+        """The requests that have only read a page, by their lines. The latest is last."""
+        self._is_refused = False
+        """Whether the guard has refused a write of the request that was last replayed."""
+        self._undone: set[str] = set()
+        """The lines of the requests that the adapter has answered with a server error."""
 
     def run(self, traffic: Callable[[Rehearsal], object], state: InitialState | None = None) -> Result:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
@@ -225,10 +249,12 @@ class Rehearsal:
     def _run_stages(self, traffic: Callable[[Rehearsal], object], state: InitialState | None) -> None:
         with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
             self._transcript = Transcript(Path(directory))
+            self._session = self._given_session or Session(Path(tempfile.mkdtemp(dir=directory)))
             try:
                 self._run_warm(traffic, state)
                 self._run_filled()
                 self._run_woken()
+                self._confirm()
                 self._rule_out_chance()
             except _Stopped:
                 self._result.is_complete = False
@@ -236,14 +262,20 @@ class Rehearsal:
 
     def send(self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None) -> bytes:
         """Execute a request on the warm instance, and return the reply. The default time and seed are as in a cell."""
-        self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
-        write_count, number, line = self._result.write_count, self._transcript.cursor, request_line(payload)
+        line = request_line(payload)
+        if line != f"{JOB} {SERVER}":  # A cell's recording has the runs that have started its server.
+            self._start_server(timestamp_us)
+        self._timestamp_us = timestamp_us or self._now_us()
+        write_count, number = self._result.write_count, self._transcript.cursor
         self._step, self._seed = self._step + 1, seed or secrets.token_bytes(SEED_BYTES)
         context = self._timestamp_us, self._seed
         reply = self._serve(line, payload)
         has_written = self._result.write_count > write_count
-        self._result.outcomes.append(outcome_of(number, line, reply, has_written))
-        if self._session is not None:
+        self._result.outcomes.append(outcome := outcome_of(number, line, reply, has_written))
+        if outcome.is_safe and outcome.status == 200 and not has_written:
+            self._pages.pop(line, None)
+            self._pages[line] = payload
+        if self._is_recording:
             self._session.append(payload, *context, reply)
         if self.description.workers and has_written:
             self._run_jobs()
@@ -252,16 +284,19 @@ class Rehearsal:
                 self._daemons.stop()  # An instance that loads the snapshot can only repeat a new life.
             self._daemons.run()
         if self.description.keeps_server and self.description.daemons:
-            self._serve("the daemons", _RUN_SERVER)
+            self._server.run()
         return reply
 
     @contextmanager
     def comparing_live(self) -> Iterator[None]:
         """During the block, `send` repeats each request on a second instance, and reports the outcome at once."""
         with self._started(LIVE) as replica:
-            replica.fill(self._transcript.cursor)
+            replica.fill(1 if self.description.keeps_server else self._transcript.cursor)
             self._live, self._is_listening = replica, True
             try:
+                for number in range(replica.wrapper.cursor, self._transcript.cursor):
+                    self._compare_live(number)
+                self._start_server()
                 yield
             finally:
                 self._live, self._is_listening = None, False
@@ -277,21 +312,41 @@ class Rehearsal:
     # ── the requests of the warm instance ──
 
     def _serve(self, line: str, payload: bytes) -> bytes:
-        """Execute a client's request or a job, with its calls."""
+        """Execute a client's request or a job, and count it."""
         number = self._transcript.cursor
-        self._origin = number, line
-        reply = self._gateway.complete(self._order(payload), number, self._order_next)
-        names = [OUTSIDE_STORE, *(store.name for store in self.description.stores)]
-        updates = map(self._transcript.update, range(number, self._transcript.cursor))
-        written = {name for update in updates for name in split_update(update, names)}
-        self._record_result(number, line, reply, written - {OUTSIDE_STORE})
-        if OUTSIDE_STORE in written:
-            self._gateway.empty_outbox(number, self._order_next)
+        reply, has_written = self._complete(line, payload)
+        self._result.record_status(split_reply(reply).status, line)
+        self._result.request_count += 1
+        self._result.write_count += has_written
+        method = line.partition(" ")[0]
+        self._result.methods[method] = self._result.methods.get(method, 0) + 1
         if self._is_listening:
-            half, writes = _LIVE_LINE_CHARACTERS // 2, ", changed the state" if written - {OUTSIDE_STORE} else ""
+            half, writes = _LIVE_LINE_CHARACTERS // 2, ", changed the state" if has_written else ""
             line = line if len(line) <= _LIVE_LINE_CHARACTERS else f"{line[:half]}...{line[3 - half :]}"
             self._report(f"{number}: {line}: {split_reply(reply).status}{writes}")
         return reply
+
+    def _complete(self, line: str, payload: bytes, is_server_run: bool = False) -> tuple[bytes, bool]:
+        """Execute a request with its calls. Return its reply, and whether it has changed the service's stores."""
+        number = self._transcript.cursor
+        self._origin = number, line
+        reply = self._gateway.complete(self._order(payload), number, self._order_next)
+        if split_reply(reply).is_failure:
+            self._undone.add(line)
+            self._warn_of_failure(self._warm, number, split_reply(reply))
+        if is_server_run:
+            self._gateway.answer_background_calls(number, self._order_next, self._pass_time)
+        names = [OUTSIDE_STORE, *(store.name for store in self.description.stores)]
+        updates = map(self._transcript.update, range(number, self._transcript.cursor))
+        written = {name for update in updates for name in split_update(update, names)}
+        for name in written & self._result.store_writes.keys():
+            self._result.store_writes[name] += 1
+        if OUTSIDE_STORE in written:
+            self._gateway.empty_outbox(number, self._order_next)
+        return reply, bool(written - {OUTSIDE_STORE})
+
+    def _now_us(self) -> int:
+        return max(time.time_ns() // 1000, self._timestamp_us + 1)
 
     def _run_jobs(self) -> None:
         tried: set[tuple[str, str]] = set()
@@ -342,40 +397,30 @@ class Rehearsal:
         """Execute a request on the warm and any live instance, add it to the transcript, and return the reply."""
         covered_count = max(self._transcript.snapshot_cursors[-1] - 1, 1)
         is_snapshot_due = self._transcript.cursor - 1 >= _SNAPSHOT_FACTOR * covered_count
-        if is_snapshot_due and not self._is_server_stopping:
-            self._stop_kept_server()  # An instance that loads the snapshot can only repeat a new life.
+        if is_snapshot_due and not self.description.keeps_server:
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
         request = Request(payload, self._timestamp_us, self._seed)
         self._seed = hashlib.sha256(self._seed).digest()  # So that a repeated step runs its jobs with the same seeds.
         number = self._transcript.cursor
-        if self.description.keeps_server:
-            self._life = self._life or number
-        if self.description.keeps_server or payload.startswith(CONTINUATION_PREFIX):
+        if self._awaits_server:
+            self._server_starts.add(number)
+        if payload.startswith(CONTINUATION_PREFIX) and not self.description.keeps_server:
             self._lives[number] = self._life
         self._origins.append(self._origin)
         self._steps.append(self._step)
         execution = self._execute(self._warm, number, request)
         self._transcript.append(request, execution)
         self._record_limits(*self._origin, execution.observation)
-        if self._live is not None:
-            try:
-                self._replay(self._live, number)
-            except _Stopped, _Repetitive:
-                self._live = None
-                self._report("further requests are served, and compared after Ctrl-C")
+        self._compare_live(number)
         return execution.reply
 
-    def _stop_kept_server(self) -> None:
-        """If a kept server runs, stop it as a recovery would. The next request starts it."""
-        if not (self.description.keeps_server and self._life):
-            return
-        origin, self._is_server_stopping = self._origin, True
-        for _ in range(_STOP_STEPS_MAX):
-            if split_reply(self._serve("the server's stop", _RESTART_SERVER)).status != HTTPStatus.ACCEPTED:
-                self._life = 0
-                break
-            self._pass_time(1)
-        self._origin, self._is_server_stopping = origin, False
+    def _compare_live(self, number: int) -> None:
+        try:
+            if self._live is not None:
+                self._replay(self._live, number)
+        except _Stopped, _Repetitive:
+            self._live = None
+            self._report("further requests are served, and compared after Ctrl-C")
 
     def _clear_outside(self) -> None:
         """End the calls that were open in the given state, and discard its outbox."""
@@ -384,6 +429,45 @@ class Rehearsal:
         self._gateway.poll(self._order_next)
         self._timestamp_us = timestamp_us
         self._gateway.empty_outbox(0, self._order_next)
+
+    def _closing_requests(self) -> list[bytes]:
+        """Return the requests that follow the traffic: each periodic job, and last the home page."""
+        jobs = [OperatorRequest(JOB, job.name).encode() for job in self.description.periodic]
+        return [*jobs, encode_request("GET", "/", [("Host", self.description.host)])]
+
+    # ── a kept server on the warm instance ──
+
+    def _start_server(self, ready_us: int | None = None) -> None:
+        """Start a kept server if necessary, so that it is ready at the given time, or now."""
+        if self._awaits_server:
+            self._timestamp_us = (ready_us or self._now_us()) - START_S * 1_000_000
+            self._server.start()
+            self._awaits_server = False
+
+    def _run_server(self, occasion: str, payload: bytes) -> int:
+        self._timestamp_us += 1
+        reply, has_written = self._complete(occasion, payload, is_server_run=True)
+        self._result.own_write_count += has_written
+        return split_reply(reply).status
+
+    def _restart_server(self) -> None:
+        """Let a day pass, and give the server a second life, in which it serves the last pages again."""
+        pages = list(self._pages.items())[-_PAGES_MAX:]
+        self._server.run(DAY_OF_PAUSES_S)
+        before = [self._visit(*page) for page in pages]
+        self._server.stop()
+        self._transcript.add_snapshot(self._warm.wrapper.take_state())
+        self._awaits_server = True
+        self._start_server(self._timestamp_us + 2 * START_S * 1_000_000)  # A stop moves the server's clock ahead.
+        after = [self._visit(*page) for page in pages]
+        changed = (line for (line, _), old, new in zip(pages, before, after, strict=True) if old != new)
+        self._result.forgotten_pages = list(changed)
+
+    def _visit(self, line: str, payload: bytes) -> tuple[int, bytes]:
+        """Return the status and the wording of a page. A page that chooses at random gets the same seed each time."""
+        self._timestamp_us, self._seed = self._timestamp_us + 1, hashlib.sha256(payload).digest()
+        outcome = outcome_of(0, line, self._complete(line, payload)[0], False)
+        return outcome.status, outcome.wording
 
     # ── the instances ──
 
@@ -394,6 +478,8 @@ class Rehearsal:
         instance = self._make_instance()
         if name == WARM:
             instance.environment[NO_READS_VARIABLE] = "1"
+        if name == FILLED and not any(warning.unlisted_data for warning in self._result.warnings):
+            instance.environment[GUARD_VARIABLE] = "1"
         with instance, closing(Replica(name, instance, self._transcript)) as replica:
             try:
                 yield replica
@@ -409,6 +495,7 @@ class Rehearsal:
         with self._started(WARM) as self._warm:
             self.description = self._warm.description
             self._result.service = self.description.name
+            self._result.is_kept = self._awaits_server = self.description.keeps_server
             self._result.store_writes = dict.fromkeys(places.counted_stores(self.description.stores), 0)
             self._result.disposable_stores = [
                 store.name for store in self.description.stores if is_disposable(store.options.get("path", ""))
@@ -422,28 +509,21 @@ class Rehearsal:
             if state is not None:
                 self._clear_outside()
             traffic(self)
-            self._session, step_count = None, self._step
-            time.sleep(_BACKGROUND_WAIT_S)  # Let background work run, so that the next request detects its changes.
-            for job in self.description.periodic:
-                self.send(OperatorRequest(JOB, job.name).encode())
-            self.send(encode_request("GET", "/", [("Host", self.description.host)]))
+            self._is_recording, step_count = False, self._step
+            if not self.description.keeps_server:
+                time.sleep(_BACKGROUND_WAIT_S)  # Let background work run, so that the next request detects its changes.
+            for payload in self._closing_requests():
+                self.send(payload)
             if self._has_daemons:
                 self._daemons.finish()
             if self.description.keeps_server:
-                self._run_timers()
+                self._restart_server()
             elif (container := self.description.container) and not container.runs_daemons:
                 for process in container.lasting:
                     evidence = f"the container starts {process.name}; set daemons = true under [container]"
                     self.warn(Cause.DAEMON, evidence)
             del self._result.outcomes[step_count:]
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
-
-    def _run_timers(self) -> None:
-        """Let a kept server's timers fire, and then stop it."""
-        for length_s in _TIMER_STEPS_S:
-            self._pass_time(length_s)
-            self._serve("the server's timers", _RUN_SERVER)
-        self._stop_kept_server()
 
     def _run_filled(self) -> None:
         cursors = self._transcript.snapshot_cursors
@@ -459,14 +539,39 @@ class Rehearsal:
         end = self._transcript.cursor
         # The length of a range, rounded up. The instance applies the even ranges, and executes the odd ones.
         length = -(-(end - 1) // _STRETCH_COUNT)
+        second_life = self._transcript.snapshot_cursors[1]
         with self._started(WOKEN) as replica:
             replica.fill(1)
             for number in range(1, end):
-                if (number - 1) // length % 2:
+                if number >= second_life if self.description.keeps_server else (number - 1) // length % 2:
                     self._replay(replica, number)
                 else:
                     self._apply(replica, number)
             self._compare_state(replica)
+
+    def _confirm(self) -> None:
+        """Find what a replaceable server writes outside its requests."""
+        if needs_confirmation(self.description):
+            self._progress.begin(f"starting the {KEPT} instance, to see whether the server works outside requests")
+            instance = self._make_instance()
+            instance.environment[KEEPS_SERVER_VARIABLE] = "1"
+            with instance, closing(Replica(KEPT, instance, self._transcript)) as replica:
+                self._run_confirmation(replica)
+        self._result.compared.add(self._sighting(KEPT, 0))
+
+    def _run_confirmation(self, replica: Replica) -> None:
+        gateway = replace(self._gateway, contacts={})
+        confirmation = Confirmation(
+            replica, gateway, lambda line: self._progress.note(f"the {KEPT} instance is at {line}")
+        )
+        try:
+            replica.fill(1)
+            confirmation.run(self._session, self._closing_requests(), self._undone)
+        except InstanceFailed as error:
+            if not confirmation.refutations:
+                self.warn(Cause.UNCONFIRMED, str(error))
+        for finding in confirmation.refutations:
+            self._add_divergence(replica, self._locate(finding, finding.subjects))
 
     def _rule_out_chance(self) -> None:
         """Repeat the request of each known divergence that has vanished, on restarted instances."""
@@ -478,15 +583,18 @@ class Rehearsal:
             return
         with self._started(DIAGNOSTIC) as replica:
             for finding in gone:
-                number = self._steps.index(min(step for _, step in finding.sightings), 1)
-                replica.fill(number)
+                step = min(step for _, step in finding.sightings)
+                numbers = range(number := self._steps.index(step, 1), number + 1)
+                if self.description.keeps_server:  # Its memory comes from all requests of its life.
+                    numbers = range(1, bisect_right(self._steps, step))
+                replica.fill(numbers.start)
                 for _ in range(_CONFIRMATION_COUNT):
                     replica.restart()
-                    has_reloaded = self._replay(replica, number)
+                    has_reloaded = True in [self._replay(replica, number) for number in numbers]
                     if self._has_recurred(finding):
                         break
                     if has_reloaded:
-                        replica.fill(number)
+                        replica.fill(numbers.start)
 
     def _find_causes(self) -> None:
         if not self._unexplained or self._is_futile():
@@ -530,6 +638,9 @@ class Rehearsal:
         except InstanceFailed as error:
             self._recover(replica, number, error)
             execution = replica.execute(request)
+        if number in self._server_starts:  # What a start writes outside the stores, the next start writes again.
+            replica.note_start()
+            execution = execution._replace(observation=execution.observation._replace(written=frozenset()))
         self._read_notices(replica, number)
         return execution
 
@@ -542,7 +653,9 @@ class Rehearsal:
                 evidence = "after this request or an earlier one, " + re.sub(r" \(pid \d+\)", "", notice.text)
                 finding = Finding(Cause.BACKGROUND, number - 1, last, evidence, detail=STRAY_CHANGE)
                 self._add_divergence(replica, self._locate(finding, places.labels_in(notice.text)))
-            elif notice.kind == BACKGROUND_SKIPPED and replica is self._warm:
+            elif notice.kind == UNREPLICATED_FILE:
+                self._warn_of_refusal(places.inner(notice.text), number)
+            elif notice.kind == BACKGROUND_SKIPPED and replica is self._warm and not notice.text.endswith(_AT_STOP):
                 self.warn(Cause.DAEMON, notice.text, *self._origin)
             elif notice.kind == UNLISTED_CALL and replica is self._warm:
                 self._gateway.note_call(notice.text, self._origin[0])
@@ -566,6 +679,8 @@ class Rehearsal:
             raise error
         if not self._add_divergence(replica, Finding(Cause.FAILURE, number, self._origins[number][1], str(error))):
             self._count_reset(replica)
+        if self.description.keeps_server and replica is not self._warm:
+            raise _Repetitive
         replica.restart()
         replica.fill(number)
 
@@ -579,11 +694,21 @@ class Rehearsal:
         request, expected = self._transcript.request(number), self._transcript.execution(number)
         if replica is not self._live:
             time.sleep(min(max(expected.observation.end_s + _REAL_TIME_GAP_S - time.time(), 0), _REAL_TIME_GAP_S))
+        self._is_refused = False
         actual = self._execute(replica, number, request)
         differences = compare_replies(expected.reply, actual.reply)
         if has_other_update := actual.update != expected.update:
             differences += replica.compare_updates(expected.update, actual.update)
+        if self._is_refused:
+            differences = []
+        elif (reply := split_reply(actual.reply)).is_failure and not split_reply(expected.reply).is_failure:
+            self._warn_of_failure(replica, number, reply)
         is_new = bool(differences) and self._add_difference(replica, number, differences, expected, actual)
+        if self.description.keeps_server:
+            replica.has_own_state |= has_other_update
+            if self._is_refused:
+                raise _Repetitive
+            return False
         if has_other_update:
             if not is_new:
                 self._count_reset(replica)
@@ -598,7 +723,7 @@ class Rehearsal:
 
     def _compare_state(self, replica: Replica) -> None:
         """Compare a replica's state with the warm one. All updates were equal, so a difference has bypassed them."""
-        if differences := replica.compare_state():
+        if not replica.has_own_state and (differences := replica.compare_state()):
             number = replica.wrapper.cursor - 1
             cause = Cause.BACKGROUND if self._has_strays(differences) else Cause.UNCAPTURED
             evidence = f"the states differ after {counted(number, 'request')}, although the updates were equal"
@@ -618,7 +743,7 @@ class Rehearsal:
         essential = [change for change in differences if not is_disposable(places.file_of(change.place, stores))]
         main = essential or differences
         diagnosis = cause_from_evidence(main, expected.observation, actual.observation)
-        if number in self._lives:  # A restart would lose the daemon, so no experiment is possible.
+        if number in self._lives or self.description.keeps_server:  # No experiment can restart these.
             diagnosis = diagnosis or (Cause.RANDOM, "two copies of the daemon or the kept server differ")
         cause, evidence = diagnosis or (Cause.RANDOM, "")
         finding = Finding(cause, number, request, evidence, excerpts=list(map(Excerpt.of, differences)))
@@ -675,7 +800,7 @@ class Rehearsal:
 
     def _sighting(self, instance: str, number: int) -> tuple[str, int]:
         """Return the instance and step of a finding. Trials have no live instance, so it counts as state-filled."""
-        name = {WARM: WARM, WOKEN: WOKEN}.get(instance, FILLED)
+        name = instance if instance in (WARM, WOKEN, KEPT) else FILLED
         return name, self._steps[min(number, len(self._steps) - 1)]
 
     def _has_strays(self, differences: Sequence[Difference]) -> bool:
@@ -699,24 +824,15 @@ class Rehearsal:
         if observation.has_called_outside:
             self.warn(Cause.OUTSIDE_CALL, "", number, request)
 
-    def _record_result(self, number: int, request: str, data: bytes, written: set[str]) -> None:
-        reply = split_reply(data)
-        self._result.record_status(reply.status, request)
-        self._result.request_count += 1
-        self._result.write_count += bool(written)
-        method = request.partition(" ")[0]
-        self._result.methods[method] = self._result.methods.get(method, 0) + 1
-        for name in written & self._result.store_writes.keys():
-            self._result.store_writes[name] += 1
-        if reply.status >= 500 and reply.headers(ERROR_HEADER.decode().lower()):
-            marker = f"undoing request {self._transcript.cursor - 1}: "  # logged by the adapter's `Runner`
-            before, _, after = self._warm.instance.console().rpartition(marker)
-            evidence = after.partition("\n")[0] if before else printable(reply.body.strip())
-            own = [line for line in before.splitlines()[-2:-1] if reply.status == 502 and "exec_wrapper" not in line]
-            evidence += "".join(f"; the service's last output: {printable(line.encode())}" for line in own)
-            evidence += refusal_hint(request, reply.headers(ERROR_HEADER.decode().lower()))
-            cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
-            self.warn(cause, evidence, number, request)
+    def _warn_of_refusal(self, path: str, number: int) -> None:
+        self._is_refused = True
+        subjects = [places.unlisted_subject(path)]
+        self._add_warning(Finding(Cause.REFUSED_WRITE, *self._origins[number], path, subjects=subjects, files=[path]))
+
+    def _warn_of_failure(self, replica: Replica, number: int, reply: Reply) -> None:
+        number, request = self._origins[number]
+        cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
+        self.warn(cause, replica.cause_of_failure(reply) + refusal_hint(request, reply.errors), number, request)
 
 
 def _is_repetition(known: Finding, finding: Finding) -> bool:

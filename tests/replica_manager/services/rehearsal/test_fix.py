@@ -19,7 +19,7 @@ from tests.replica_manager.services.sites import CATALOG, written_site
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.timeout(3600)]
 
 APP = """
-import functools, os, pathlib, sqlite3, tempfile
+import functools, os, pathlib, signal, sqlite3, tempfile
 CART = []
 
 def append(path):
@@ -40,6 +40,7 @@ PAGES = {
     "/models": lambda: sorted(range(30), key=lambda number: hash((id(sqlite3.Row) >> 12, number))),
     "/note": lambda: append("/data/notes"),
     "/notes": lambda: pathlib.Path("/data/notes").read_text(),
+    "/remind": lambda: (signal.signal(signal.SIGALRM, lambda *_: append("/data/notes")), signal.alarm(600))[1],
     "/buy": lambda: CART.append("milk"),
     "/cart": lambda: CART,
     "/upload": lambda: append("/app/uploads/2027/a.txt"),
@@ -111,6 +112,14 @@ def test_without_fix_a_setting_is_only_recommended(site: Path) -> None:
     status, report, changes = rehearse(site, "POST /buy, GET /cart")
     assert (status, causes(report["divergences"]), changes) == (1, ["state-in-memory"], {})
     assert [(one["key"], one["value"]) for one in report["recommended"]] == [(["server"], "kept")]
+
+
+def test_a_server_with_a_timer_is_kept_and_loses_its_lanes(site: Path) -> None:
+    (site / "service.toml").write_text('reads = ["/"]\n' + SITE)
+    status, report, changes = rehearse(site, "POST /note, POST /remind, GET /notes", "--fix", "--require-ready")
+    assert (status, changes, causes(report["fixed"])) == (0, {"server": "kept"}, ["not-replaceable"])
+    assert (report["server"], report["writes_without_request"]) == ("kept", 1)
+    assert "reads" not in tomllib.loads((site / "service.toml").read_text())
 
 
 def test_a_failed_request_changes_the_exit_code_only_on_demand(site: Path) -> None:
