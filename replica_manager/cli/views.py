@@ -3,7 +3,7 @@
 import re
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 lazy from rich.console import Group
@@ -49,6 +49,12 @@ NUMBERS = frozenset(
 )
 
 
+class _ServiceServer(NamedTuple):
+    kind: str
+    executions: int | None
+    """Of each request without faults. None if the mode decides that."""
+
+
 def status_document(view: CellView) -> dict[str, Any]:
     """Return the status as a JSON document: the cell, each server's own report, and each domain once."""
     return {
@@ -59,6 +65,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "faults_tolerated_now": view.faults_tolerated_now,
         "conditions": [condition.document for condition in view.conditions()],
         "threshold": view.newest.threshold,
+        "service_server": server._asdict() if (server := _service_server(view)) else None,
         "leader": view.newest.leader,
         "configuration": view.newest.configuration,
         "version": version_of(view.newest) if view.answers else None,
@@ -97,6 +104,9 @@ def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence
     elif view.answers and not view.is_standby:
         agreed = f"votes needed {newest.threshold}  leader {newest.leader or 'none'}"
         parts.append(paragraph(f"{agreed}  configuration {newest.configuration}  version {version_of(newest)}"))
+    if server := _service_server(view):
+        cost = f", {server.executions} executions of each request" if server.executions else ""
+        parts.append(paragraph(f"service: {server.kind} server{cost}"))
     if standby := standby_view(view):
         parts.append(paragraph(standby.line))
     if store := view.store:
@@ -118,6 +128,17 @@ def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence
     if notes:
         parts += [Text(), *(paragraph(line, "- ") for line in notes)]
     return Group(*parts)
+
+
+def _service_server(view: CellView) -> _ServiceServer | None:
+    """Return the kind of a wrapped service's server. A member knows it only once its domains run."""
+    service = view.config.service
+    is_kept = sum(answer.keeps_server for answer in view.answers.values()) > view.liars_max
+    is_wrapped = service.listen == "http" and service.determinism == "best-effort"
+    if not (is_kept or (is_wrapped and view.state in ("serving", "degraded"))):
+        return None
+    executions = (view.f + 1) * (2 if is_kept else 1) if view.mode == "spare" else None
+    return _ServiceServer("kept" if is_kept else "replaceable", executions)
 
 
 def _confirmed_lines(facts: Facts | None) -> list[str]:

@@ -443,6 +443,8 @@ class Status(Record, frozen=True, kw_only=True):
 
     # Servers of the modes with a cell state: `spare`, `crash` and `appbft`.
     is_compiled: bool = False
+    keeps_server: bool = False
+    """Whether the images of its domains have a kept server."""
     standing: str = ""
     """The `MemberState`."""
     version: Versions = Versions()

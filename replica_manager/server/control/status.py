@@ -41,6 +41,7 @@ def cell_report(core: ManagerCore) -> Status:
         f=cell.f,
         f_prime=cell.f_prime,
         threshold=cell.threshold,
+        keeps_server=core.keeps_server,
         delivered=cell.sequence,
         stable=status.stable,
         stable_all=cell.stable_all,

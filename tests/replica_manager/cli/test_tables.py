@@ -1,10 +1,12 @@
 """At 80 columns, no table cuts a name or a state, and no value can control the terminal."""
 
+import dataclasses
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 from hypothesis import given, settings
@@ -17,7 +19,7 @@ from replica_manager.cli import image, image_approval, output
 from replica_manager.cli.image_roll import show_roll_outs
 from replica_manager.cli.output import console, table
 from replica_manager.cli.root import spare
-from replica_manager.cli.views import status_tables, topology_tree
+from replica_manager.cli.views import status_document, status_tables, topology_tree
 from replica_manager.deploy.machine.cell import write_config
 from replica_manager.protocol.control_errors import RequestRefused, Unreachable
 from replica_manager.protocol.status import RollOut, Status
@@ -96,6 +98,19 @@ def test_topology_shows_where_witnesses_serve_metrics(large_view: CellView) -> N
 def test_status_says_where_to_look_while_a_server_restarts(large_view: CellView) -> None:
     large_view.answers[1] |= Status.of(state="restarting")
     assert "server 1 is booting its domains; if that lasts, see `spare events`" in _shown(status_tables(large_view))
+
+
+@pytest.mark.parametrize(("is_kept", "kind", "count"), [(True, "kept", 8), (False, "replaceable", 4)])
+def test_status_names_the_kind_of_server_and_its_cost(
+    large_view: CellView, is_kept: bool, kind: str, count: int
+) -> None:
+    assert status_document(large_view)["service_server"] is None
+    service = msgspec.structs.replace(large_view.config.service, listen="http", determinism="best-effort")
+    view = dataclasses.replace(large_view, config=msgspec.structs.replace(large_view.config, service=service))
+    assert status_document(view)["service_server"] is None  # No member serves yet.
+    view.answers[1] |= Status.of(state="serving", keeps_server=is_kept)
+    assert status_document(view)["service_server"] == {"kind": kind, "executions": count}
+    assert f"service: {kind} server, {count} executions of each request" in _shown(status_tables(view))
 
 
 def test_status_keeps_one_line_per_member_and_escapes_reasons(large_view: CellView) -> None:
