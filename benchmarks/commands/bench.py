@@ -374,6 +374,7 @@ CELL_LOADS, SHOP_LOADS = ("reads", "10% writes", "writes"), ("write", "mail", "l
 @click.option("--outside", is_flag=True, help="Like --cell, for a shop's requests with a mail or an outside call.")
 @choices_option("--load", "loads", CELL_LOADS + SHOP_LOADS, "With --cell or --outside; repeatable.  [default: all]")
 @number_option("--lanes", click.IntRange(1, 64), default=1, help="With --cell: per replica.")
+@click.option("--kept", is_flag=True, help="With --cell: keep the server, and also measure the idle cell.")
 @number_option("--clients", click.IntRange(1, 256), default=8, help="With --cell or --outside.")
 @session_option(default_s=3, least_s=0.5, summary="With --cell or --outside.")
 def services_command(
@@ -390,6 +391,8 @@ def services_command(
     for name in load["loads"]:
         if name not in (SHOP_LOADS if outside else CELL_LOADS if cell else ()):
             raise click.UsageError(f"--load '{name}' needs {'--outside' if name in SHOP_LOADS else '--cell'}")
+    if outside and load["kept"]:
+        raise click.UsageError("--kept needs --cell")
     if outside:
         return _measure_outside(names, directory, images, rounds, output, load)
     if cell:
