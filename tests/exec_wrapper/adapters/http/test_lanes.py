@@ -79,7 +79,8 @@ def test_a_swallowed_write_to_a_file_is_prevented_and_declined(files: Site, expr
 
 def test_keeping_warm_runs_the_warm_up_requests_and_prevents_their_writes(shim_library: str) -> None:
     warm_up = ["open(notes.parent / 'scratch/count', 'a', 1).write('x\\n')", "(notes / 'new').write_text('x')"]
-    with running(shim_library, warm_up=[Request("/?" + quote(expression)) for expression in warm_up]) as site:
+    pages = [Request("/?" + quote(expression)) for expression in warm_up]
+    with running(shim_library, replace_workers=True, warm_up=pages) as site:
         before = state_parts(site.adapter), site.adapter.cursor()
         site.adapter.keep_warm()
         assert (state_parts(site.adapter), site.adapter.cursor()) == before

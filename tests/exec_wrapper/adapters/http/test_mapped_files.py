@@ -75,7 +75,7 @@ def test_a_mapping_follows_its_file_and_no_read_writes_through_it(shim_library: 
         assert (notes_of(site) / "out/file").read_bytes() == b"c"
 
 
-def test_a_file_that_the_start_has_created_and_mapped_is_refused(shim_library: str) -> None:
+def test_a_file_that_the_start_has_created_and_mapped_keeps_its_writes(shim_library: str) -> None:
     with running(shim_library, variables={"MAPS_AT_START": "1"}) as site:
         assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 500 ")
 
