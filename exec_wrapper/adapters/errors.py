@@ -2,6 +2,8 @@
 
 from exec_wrapper.errors import WrapperError
 
+NEEDS_KEPT_SERVER = 'a server that works in the background needs server = "kept" in its service.toml'
+
 
 class StartFailed(WrapperError):
     """Raised when a process or a setup step fails. The description or the image is at fault; the wrapper exits."""
@@ -29,6 +31,9 @@ class RequestTimeout(RequestFailed):
 
 class WorkNotFinished(RequestTimeout):
     """Raised when the service has replied, but a process or a thread does not finish the request's work in time."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(f"{message}; {NEEDS_KEPT_SERVER}")
 
 
 class EndlessReply(RequestTimeout):

@@ -64,7 +64,10 @@ MALFORMED = error_reply(400, "bad-request", "The request is malformed and was no
 CRASHED = error_reply(502, "service-crashed", "The service crashed on this request. Nothing was changed.")
 TIMED_OUT = error_reply(504, "service-timeout", "The service exceeded its time for this request. Nothing was changed.")
 WORK_NOT_FINISHED = error_reply(
-    504, "work-not-finished", "The service left work running after this request. Nothing was changed."
+    504,
+    "work-not-finished",
+    "The service left work running or a timer set after this request. Nothing was changed. "
+    'A server that works in the background needs server = "kept" in its service.toml.',
 )
 ENDLESS_REPLY = error_reply(
     501,

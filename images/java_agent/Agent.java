@@ -5,7 +5,6 @@ import static spare.Patch.THIS;
 import static spare.Patch.call;
 import static spare.Patch.field;
 import static spare.Patch.in;
-import static spare.Patch.longArgument;
 import static spare.Patch.objectArgument;
 import static spare.Patch.store;
 
@@ -41,7 +40,7 @@ public final class Agent {
         patchOrders();
         patchSessions();
         patchReloading();
-        if (!Page.isBornInRequest()) patchTasks(); // Otherwise the adapter waits for the whole process.
+        if (!Page.isBornInRequest()) patchTasks();
         in("sun/security/ssl/TrustStoreManager", "getTrustedCerts(").atExit(call(Agent.class, "withAuthority"));
         if (Boolean.getBoolean("spare.requireStart"))
             in("org/apache/catalina/startup/HostConfig", "start(")
@@ -101,21 +100,14 @@ public final class Agent {
 
     private static void patchTasks() {
         Class<?> hooks = Tasks.class;
-        Patch.Code run = call(hooks, "run"), forget = call(hooks, "forget", THIS);
+        Patch.Code run = call(hooks, "run");
         Patch.Code begin = call(hooks, "begin", THIS), end = call(hooks, "end", THIS);
-        Patch.Code schedule = call(hooks, "schedule", objectArgument(1));
         in(CONCURRENT + "ThreadPoolExecutor", "runWorker(").insteadOfCall("run", run);
         in("org/apache/tomcat/util/threads/ThreadPoolExecutor", "runWorker(").optional().insteadOfCall("run", run);
         in("org/eclipse/jetty/util/thread/QueuedThreadPool", "runJob(").optional().insteadOfCall("run", run);
-        in(CONCURRENT + "ScheduledThreadPoolExecutor", "delayedExecute(").atEntry(schedule);
-        in(CONCURRENT + "ScheduledThreadPoolExecutor$ScheduledFutureTask", "cancel(").atExit(forget);
         in(CONCURRENT + "ForkJoinTask", "doExec(").atEntry(begin).atExit(end);
-        in(CONCURRENT + "ForkJoinPool", "scheduleDelayedTask(").optional().atEntry(schedule);
-        in(CONCURRENT + "DelayScheduler$ScheduledForkJoinTask", "cancel(").atExit(forget);
         in("java/lang/VirtualThread", "run(Ljava/lang/Runnable;)").atEntry(begin).atExit(end);
-        in("java/util/Timer", "sched(").atEntry(call(hooks, "scheduleAt", objectArgument(1), longArgument(2), longArgument(4)));
         in("java/util/TimerThread", "mainLoop(").insteadOfCall("run", run);
-        in("java/util/TimerTask", "cancel(").atExit(forget);
     }
 
     private static void patchSessions() {

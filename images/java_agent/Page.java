@@ -13,7 +13,7 @@ import java.nio.channels.FileChannel;
 /** The page that the shim shares with the adapter; see exec_wrapper/adapters/shim/agreed/layout.c. */
 final class Page {
     private static final VarHandle WORDS = MethodHandles.byteBufferViewVarHandle(long[].class, ByteOrder.nativeOrder());
-    private static final int KEY_OFFSET = 16, KEY_BYTES = 32, COUNT_BITS = 24;
+    private static final int KEY_OFFSET = 16, KEY_BYTES = 32;
     /** Deliberately unusual: the shim has one stream for each length, so other reads do not shift this one. */
     private static final byte[] BIRTH_SALT = new byte[41];
     private static ByteBuffer memory;
@@ -55,16 +55,6 @@ final class Page {
             if (device.readNBytes(bytes, 0, bytes.length) != bytes.length) throw new IOException("/dev/urandom has ended");
         } catch (IOException error) {
             throw new UncheckedIOException(error);
-        }
-    }
-
-    /** Changes the number of a request's unfinished tasks. The page's last word has the generation and that number. */
-    static void countTasks(long generation, int change) {
-        int offset = memory.capacity() - Long.BYTES;
-        for (;;) {
-            long old = (long) WORDS.getVolatile(memory, offset);
-            if (old >>> COUNT_BITS > generation) return;
-            if (WORDS.compareAndSet(memory, offset, old, Math.max(old, generation << COUNT_BITS) + change)) return;
         }
     }
 }

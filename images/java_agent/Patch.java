@@ -94,10 +94,6 @@ final class Patch implements Opcodes {
         return (out, owner) -> out.visitVarInsn(ALOAD, slot);
     }
 
-    static Code longArgument(int slot) {
-        return (out, owner) -> out.visitVarInsn(LLOAD, slot);
-    }
-
     static Code field(String name, String type) {
         return (out, owner) -> {
             THIS.emit(out, owner);

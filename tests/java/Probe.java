@@ -25,7 +25,6 @@ public class Probe extends HttpServlet {
     static final SplittableRandom SPLITTABLE = new SplittableRandom(), SPLIT = SPLITTABLE.split();
     static final ExecutorService POOL = Executors.newFixedThreadPool(2);
     static final ScheduledExecutorService SCHEDULER = Executors.newScheduledThreadPool(1);
-    static final Timer TIMER = new Timer();
     static SecureRandom sha1, drbg;
     static String lazy;
 
@@ -90,7 +89,7 @@ public class Probe extends HttpServlet {
         List<Object> cart = (List<Object>) session.getAttribute("cart");
         switch (request.getServletPath()) {
             case "/add": cart.add(argument); break;
-            case "/add-later": SCHEDULER.schedule(() -> cart.add(argument), 100, TimeUnit.MILLISECONDS); return "";
+            case "/add-later": POOL.execute(() -> cart.add(compute(argument))); return "";
             case "/add-object": cart.add(new Object()); break;
             case "/set-object": session.setAttribute("lock", new Object()); break;
             case "/set-filtered": session.setAttribute("filtered", "text"); break;
@@ -158,29 +157,23 @@ public class Probe extends HttpServlet {
                 new SplittableRandom(7).split().nextLong(), derived.nextLong(), derived.nextLong());
     }
 
+    /** Keeps its thread busy beyond the reply. */
+    static String compute(String result) {
+        return java.math.BigInteger.valueOf(7).pow(1_000_000).signum() > 0 ? result : "";
+    }
+
     static void late(String kind) throws Exception {
         FutureTask<Object> write = new FutureTask<>(() -> {
-            Thread.sleep(150);
-            return Files.writeString(DATA.resolve("late"), kind + UUID.randomUUID());
+            return Files.writeString(DATA.resolve("late"), compute(kind) + UUID.randomUUID());
         });
         switch (kind) {
             case "pool": POOL.execute(write); break;
             case "thread": new Thread(write).start(); break;
             case "fork-join": ForkJoinPool.commonPool().execute(write); break;
-            case "scheduled": SCHEDULER.schedule(() -> SCHEDULER.schedule(write, 99, TimeUnit.MILLISECONDS), 99, TimeUnit.MILLISECONDS); break;
-            case "delayed": CompletableFuture.delayedExecutor(150, TimeUnit.MILLISECONDS).execute(write); break;
-            case "timer": TIMER.schedule(new TimerTask() { public void run() { write.run(); } }, 150); break;
-            case "virtual":
+            case "scheduled": SCHEDULER.execute(write); break;
+            default:
                 if (Runtime.version().feature() < 21) write.run();
                 else Thread.class.getMethod("startVirtualThread", Runnable.class).invoke(null, write);
-                break;
-            default:
-                SCHEDULER.schedule(write, 4, TimeUnit.SECONDS).cancel(false);
-                SCHEDULER.schedule(write, 9, TimeUnit.DAYS);
-                new CompletableFuture<>().orTimeout(4, TimeUnit.SECONDS).complete("");
-                TimerTask task = new TimerTask() { public void run() {} };
-                TIMER.schedule(task, 4000);
-                task.cancel();
         }
     }
 

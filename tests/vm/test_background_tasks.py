@@ -14,6 +14,7 @@ from tests.vm.site_cell import require_undisturbed, site_cell
 pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 DESCRIPTION = """
+server = "replaceable"
 reads = ["/"]
 [asgi]
 app = "shop:app"
@@ -27,7 +28,7 @@ run = "psql shop -c 'CREATE TABLE notes (id serial PRIMARY KEY, number int, code
 [[file]]
 path = "/srv/shop.py"
 content = '''
-import asyncio, asyncpg, random
+import asyncpg, random
 from fastapi import BackgroundTasks, FastAPI, Request
 app = FastAPI()
 
@@ -36,8 +37,6 @@ async def connect():
     app.state.pool = await asyncpg.create_pool(host="/run/postgresql", database="shop", min_size=0, max_size=2)
 
 async def store(number):
-    if number % 10 == 1:
-        await asyncio.sleep(0.2)
     if number % 10 == 2:
         await app.state.pool.execute("SELECT pg_sleep(0.1)")
     for _ in range(5):

@@ -14,11 +14,10 @@ from tests.tiers import release
 from tests.vm.probe_cell import ProbeCell, repeating
 from tests.vm.site_cell import require_undisturbed, site_cell
 from tests.vm.vm_cell import run_spare
-from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.long]
 
-STATUSES = {"detached": 200, "thread": 200, "daemon": 504, "timer": 200, "deadlock": 504, "fill-store": 507}
+STATUSES = {"detached": 200, "thread": 200, "daemon": 504, "timer": 504, "deadlock": 504, "fill-store": 507}
 
 
 @pytest.fixture(scope="module")
@@ -48,11 +47,8 @@ def test_the_other_clients_notice_nothing(cell: ProbeCell, rounds: int) -> None:
         for page, status in STATUSES.items():
             for _ in range(rounds):
                 assert cell.fetch(f"/{page}?by-{page}", "POST")[0] == status, page
-            if page == "timer":
-                until(lambda: cell.events("stray_change"), "a timer has fired")
     assert {name for name in cell.fetch("/")[1].split() if name.startswith("by-")} == {"by-detached", "by-thread"}
-    strays = [event["data"]["reason"] for event in cell.events("stray_change") if event["server"] == 0]
-    assert [(text.split()[0], text.rpartition(": ")[2]) for text in strays] == [("python3", "file by-timer")]
+    assert cell.events("stray_change") == []
     require_undisturbed(cell)
 
 

@@ -1,5 +1,4 @@
-# Reseeds Ruby's random generator for every request, and reports its sleeps.
-# The adapter loads this file through RUBYOPT.
+# Reseeds Ruby's random generator for every request. The adapter loads this file through RUBYOPT.
 require "socket"
 
 module SpareHook
@@ -7,11 +6,7 @@ module SpareHook
   SEED_BYTES = 37
   # See shim/preload/hooks.c.
   GET_REQUEST = 0x53500000
-  BEGIN_TIMERS = GET_REQUEST + 1
-  END_TIMERS = GET_REQUEST + 2
-  SET_SYNCHRONOUS = GET_REQUEST + 5
-  LATE_WORK_S_MAX = 5
-  DELAY_S_MIN = 0.001
+  SET_SYNCHRONOUS = GET_REQUEST + 1
   # The generators that were created outside a request and without a seed, with their numbers.
   UNSEEDED = ObjectSpace::WeakMap.new
 
@@ -47,40 +42,6 @@ module SpareHook
   def self.reseeding(*names, visibility: :public)
     Module.new do
       names.each { |name| module_eval("#{visibility} def #{name}(...); SpareHook.reseed; super; end", __FILE__, __LINE__) }
-    end
-  end
-
-  # Ruby sleeps by waiting for a condition or an event, so the shim takes an older thread that sleeps for an idle one.
-  # A fiber's sleeps belong to the request up to a limit, unless it has woken up by itself from an earlier one.
-  def self.sleeping(length_s)
-    request, fiber = call_shim(GET_REQUEST), Thread.current
-    known, slept_s = fiber[:spare_slept]
-    slept_s = (known == request ? slept_s : 0) + [length_s, DELAY_S_MIN].max
-    is_own = !request.zero? && slept_s <= LATE_WORK_S_MAX
-    begin
-      count_sleeps(request, 1) if is_own
-      yield
-    ensure
-      now = call_shim(GET_REQUEST)
-      count_sleeps(request, -1) if is_own && now == request
-      fiber[:spare_slept] = [now, now == request ? slept_s : Float::INFINITY]
-    end
-  end
-
-  # With a fiber scheduler, one thread has several sleeps at once.
-  def self.count_sleeps(request, change)
-    known, count = Thread.current.thread_variable_get(:spare_sleeps)
-    count = (known == request ? count : 0) + change
-    Thread.current.thread_variable_set(:spare_sleeps, [request, count])
-    call_shim(count.positive? ? BEGIN_TIMERS : END_TIMERS)
-  end
-
-  def self.sleeper(visibility)
-    Module.new do
-      def sleep(*given)
-        given.first.is_a?(Numeric) && given.first.to_f.finite? ? SpareHook.sleeping(given.first.to_f) { super } : super
-      end
-      send(visibility, :sleep)
     end
   end
 
@@ -131,8 +92,6 @@ TracePoint.trace(:end) do |point|
   point.disable
 end if File.basename($PROGRAM_NAME).match?(/unicorn|bundle/)
 
-Object.include(SpareHook.sleeper(:private))
-Kernel.singleton_class.prepend(SpareHook.sleeper(:public))
 Object.include(SpareHook.reseeding(:rand, :srand, visibility: :private))
 Kernel.singleton_class.prepend(SpareHook.reseeding(:rand, :srand))
 Random.singleton_class.prepend(SpareHook.reseeding(:rand, :srand, :bytes, :random_number))

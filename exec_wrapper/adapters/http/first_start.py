@@ -6,13 +6,16 @@ Many servers listen at once, and migrate their data meanwhile. A stop would leav
 import logging
 import os
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from exec_wrapper.adapters.errors import RequestFailed, StartFailed
+from exec_wrapper.adapters.errors import NEEDS_KEPT_SERVER, RequestFailed, StartFailed, WorkNotFinished
+from exec_wrapper.adapters.http import process_table as table
 from exec_wrapper.adapters.http.exchange import exchange
+from exec_wrapper.adapters.http.late_work import LateWork, await_idle_start, pending_alarms
 from exec_wrapper.adapters.http.service import Service, own_request
+from exec_wrapper.adapters.http.timeouts import timed_threads
 from exec_wrapper.protocol.description import Description, Request
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.stores.files.selection import selections
@@ -61,17 +64,72 @@ def require_second_start(description: Description, service: Service) -> None:
     Status 500 is allowed, because the data may be imported later. A deployment checks that.
 
     Raises:
-        StartFailed: it exits, or a warm-up page is unavailable.
+        StartFailed: it exits, a warm-up page is unavailable, or it is replaceable and works in the background.
     """
     try:
         service.start_application()
     except StartFailed as error:
         raise StartFailed(f"the service does not start a second time: {error}") from error
+    if not description.keeps_server:
+        _refuse_background_work(description, service)
     deadline_s = time.monotonic() + UNAVAILABLE_S_MAX
     while failure := _first_failure(description, description.warm_up, _UNAVAILABLE):
         if time.monotonic() > deadline_s:
             raise StartFailed(f"the service cannot answer after its second start: {failure}; see its output above")
         time.sleep(_RETRY_S)
+    if not description.keeps_server:
+        _refuse_late_work(description, service)
+
+
+def _refuse_background_work(description: Description, service: Service) -> None:
+    """Refuse a synchronous server whose start has left anything that wakes up by itself."""
+    with _as_request(description, service):
+        workers = service.shim.workers()
+    masters = {master for worker in workers if (master := _master_of(worker, service.tag))}
+    helpers = {pid for worker in workers for pid in table.descendants(worker)}
+    # Other children of a master may be further workers.
+    accepting = {*workers, *masters, *(pid for master in masters for pid in table.descendants(master))} - helpers
+    everything = [*accepting, *helpers]
+    waking = set() if await_idle_start(everything.copy) else set(workers)
+    waking |= timed_threads(accepting, helpers) - masters
+    waking.update(pending_alarms(service.shim, [*workers, *helpers]))
+    if waking:
+        names = ", ".join(sorted(set(map(table.thread_name, waking))))
+        raise StartFailed(f"the service's start leaves a timer or work behind ({names}); {NEEDS_KEPT_SERVER}")
+
+
+def _master_of(worker: int, tag: int) -> int:
+    """Return the process of which the worker is a fork, or 0. It may have loaded the application."""
+    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        parent = info.parent if (info := table.inspect(worker)) else 0
+        if table.has_tag(parent, tag) and os.path.samefile(f"/proc/{worker}/exe", f"/proc/{parent}/exe"):
+            return parent
+    return 0
+
+
+def _refuse_late_work(description: Description, service: Service) -> None:
+    """Refuse a server whose warm-up pages leave work. An application may load its modules only for its first page."""
+
+    def database_ids() -> list[int]:
+        return [pid for server in service.database_servers() for pid in (server, *table.offspring(server))]
+
+    work = LateWork(service.shim, service.tag, database_ids, lambda: None, has_one_worker=False)
+    with _as_request(description, service):
+        try:
+            work.await_end(time.monotonic() + description.request_timeout_ms / 1000, lambda: None)
+        except WorkNotFinished as error:
+            raise StartFailed(f"after the service's warm-up pages, {error}") from error
+
+
+@contextmanager
+def _as_request(description: Description, service: Service) -> Iterator[None]:
+    """Open a request that has only the barrier probe, so that the shim lists the workers."""
+    with service.shim.request(time.time_ns() // 1000, os.urandom(32)):
+        try:
+            service.await_barrier(time.monotonic() + description.request_timeout_ms / 1000)
+        except RequestFailed as error:
+            raise StartFailed(f"the service cannot answer after its second start: {error}") from error
+        yield
 
 
 def _first_failure(description: Description, pages: Sequence[Request], failing: Sequence[int]) -> str:

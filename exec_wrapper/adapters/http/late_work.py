@@ -1,10 +1,11 @@
-"""Waits for the work that goes on after a reply, in child processes, detached processes, threads and event loops.
+"""Holds a replaceable server's reply until nothing outlives the request.
 
-The work has ended when the processes that the request started have exited, no thread of a process that served it is
-running, and no thread has announced through the shim that it will continue after a sleep or a timer.
+The *members* are the processes that existed before the request and have worked for it. The *workers* are those of them
+that are known to be synchronous, and their descendants are *helpers*. The *children* are the processes that the request
+has started. The *barrier* is a probe that a worker answers only once it has finished the request.
 
-The *members* are the processes that existed before the request and have worked for it. The *children* are those that it
-has started. The *barrier* is a probe that the service's worker answers only once it has finished the request.
+The work has ended when no thread of all these runs, and none of a worker, a helper or a child waits with a timeout.
+An event loop or a JVM always has timeouts, so for other members it suffices that they are idle.
 """
 
 import time
@@ -12,17 +13,18 @@ from collections.abc import Callable, Iterable
 
 from exec_wrapper.adapters.errors import WorkNotFinished
 from exec_wrapper.adapters.http import process_table as table
+from exec_wrapper.adapters.http.timeouts import timed_threads
 from exec_wrapper.adapters.shim import READ_WRITE, Shim
 
 QUIET_S = 1.0
-"""A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
+"""Children must be idle for this long, since they may wait for a process that has yet to become a member."""
 DATABASE_WAIT_S = 5.0
 """For this long after a message, any thread of a database may work for the request. Then only those that it asked."""
-JAVA_TASKS_S = 5.0
-"""A task in Java that only waits after this time is taken for endless."""
 START_WORK_S = 5.0
 """An application that is still busy this long after it began to listen may never become idle."""
 PROCESSES_MAX = 64
+_SIGNAL_DELAY_S = 0.02
+"""The kernel may deliver an alarm this late."""
 _POLL_S_MAX = 0.02
 _RESCANS_MAX = 8
 """Outside a domain, other programs may start processes all the time."""
@@ -48,12 +50,12 @@ class LateWork:
         self._shim = shim
         self._tag = tag
         self._database_ids = database_ids
-        self._first_id = table.last_id()
+        self._first_id, self._began_s = table.last_id(), time.monotonic()
         self._databases: list[int] = []
         self._databases_at_id = -1
 
     def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> list[str]:
-        """Return when the work has ended. Daemons that have done nothing but wait are killed; return their names.
+        """Return when the work has ended. Detached children that still wait are killed; return their names.
 
         Raises:
             WorkNotFinished: the work cannot end before the deadline.
@@ -63,27 +65,32 @@ class LateWork:
         earlier: dict[int, table.ThreadInfo] = {}
         earlier_child_threads: dict[int, table.ThreadInfo] = {}
         while True:
-            children = self.children()
-            if not children and self._is_synchronous():
+            children, workers = self.children(), self._shim.workers()
+            others = {*children, *(pid for worker in workers for pid in table.offspring(worker))}.difference(workers)
+            if not (others or earlier) and self._is_synchronous():
                 return []  # The barrier has already waited for these.
             self._serve()
             members = table.inspect_all(self._shim.members())
             now_s = time.monotonic()
-            sleeping = self._shim.sleeps()  # Also before the scan, since a thread may wake up just after it.
-            if sleeping or messages != self._shim.database_messages:  # A thread may connect after a long sleep.
+            sleeps = self._shim.sleeps()
+            timed = timed_threads(workers, others, sleeps)
+            if sleeps or messages != self._shim.database_messages:  # A thread may connect after a long sleep.
                 messages, message_s = self._shim.database_messages, now_s
             # A read waits too, because its work may try to write once the database has answered it.
-            is_answering = now_s < message_s + DATABASE_WAIT_S or self._shim.has_loop_work
+            database_threads = self._database_threads(bool(children) or now_s < message_s + DATABASE_WAIT_S)
             child_threads = _threads(children)
-            threads = {**_threads(members), **self._database_threads(bool(children) or is_answering), **child_threads}
-            sleeps = [due_s for thread, due_s in {**sleeping, **self._shim.sleeps()}.items() if thread in threads]
-            is_busy = any(info.is_running for info in threads.values()) or any(due_s < deadline_s for due_s in sleeps)
-            is_busy |= now_s < started_s + JAVA_TASKS_S and self._shim.has_tasks()
+            threads = {**_threads({*members, *others}.difference(children)), **database_threads, **child_threads}
+            timed.update(thread for thread in sleeps if thread in database_threads)
+            wake_ups = list(pending_alarms(self._shim, [*workers, *others]).values())
+            wake_ups += [sleeps.get(thread, now_s) for thread in timed]
+            is_busy = any(info.is_running for info in threads.values())
+            is_busy |= any(due_s <= deadline_s for due_s in wake_ups)
             changed_s = changed_s if child_threads == earlier_child_threads else now_s
             names = sorted({info.name for info in (children or members).values()})
             # One pass can miss a thread that wakes another one, so two passes must agree.
+            # The waits were read between them.
             if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
-                if sleeps or not children.keys().isdisjoint(self._shim.writers()):
+                if wake_ups:
                     raise WorkNotFinished(f"work in {', '.join(names)} waits and would not end in time")
                 return self._kill_daemons(children)
             if now_s > deadline_s:
@@ -105,10 +112,12 @@ class LateWork:
         return found
 
     def _is_synchronous(self) -> bool:
-        """Whether the answer to the barrier proves the members idle. With threads or an event loop, it does not."""
+        """Whether the answer to the barrier proves the members idle. With a thread, alarm or loop, it does not."""
         members = self._shim.members()
         has_answered = self._has_one_worker or len(members) == 1
-        return has_answered and not self._shim.may_have_loop and not any(map(table.has_threads, members))
+        if not has_answered or self._shim.may_have_loop:
+            return False
+        return not any(table.has_threads(pid) or self._shim.alarm_s(pid) > self._began_s for pid in members)
 
     def _kill_daemons(self, children: dict[int, table.ProcessInfo]) -> list[str]:
         """Kill the children that have detached themselves. Those below a member stay, since it may use them again."""
@@ -141,6 +150,12 @@ class LateWork:
     def _is_master(self, process_id: int) -> bool:
         """Whether a process of the service starts workers on its own, and not for the request."""
         return process_id not in self._shim.members() and table.has_tag(process_id, self._tag)
+
+
+def pending_alarms(shim: Shim, process_ids: Iterable[int]) -> dict[int, float]:
+    """Return the processes that will get a `SIGALRM`, each with the `time.monotonic` of that moment."""
+    past_s = time.monotonic() - _SIGNAL_DELAY_S
+    return {pid: due_s for pid in process_ids if (due_s := shim.alarm_s(pid)) > past_s}
 
 
 def await_idle_start(

@@ -20,6 +20,7 @@ SIGNAL_TIMEOUT_S = 30.0
 _RLIMIT_LOCKS = 10
 _RANGE_MAX = 64
 """Up to this many new ids are looked up one by one. For more, listing /proc is faster."""
+_LISTS_CHILDREN = os.path.exists("/proc/thread-self/children")
 _TAG = re.compile(rb"Max file locks +\S+ +(\d+)")
 _THREAD = re.compile(rb"State:\t(.).*\nvoluntary_ctxt_switches:\t(\d+)", re.DOTALL)
 
@@ -125,6 +126,27 @@ def descendants(ancestor: int) -> list[int]:
     for process_id in found:
         found.extend(children.pop(process_id, []))
     return found[1:]
+
+
+def offspring(ancestor: int) -> list[int]:
+    """Like `descendants`, and much faster for a process with few of them."""
+    if not _LISTS_CHILDREN:
+        return descendants(ancestor)
+    found = [ancestor]
+    for process_id in found:
+        for thread in threads(process_id) if has_threads(process_id) else [process_id]:
+            found += map(int, _read(f"/proc/{process_id}/task/{thread}/children").split())
+    return found[1:]
+
+
+def thread_name(thread: int) -> str:
+    return _read(f"/proc/{thread}/comm").decode(errors="replace").rstrip("\n")
+
+
+def blocking_call(thread: int) -> tuple[int, list[int]] | None:
+    """Return the number and the arguments of the system call in which a thread waits, if there is one."""
+    words = _read(f"/proc/{thread}/syscall").split()
+    return (int(words[0]), [int(word, 16) for word in words[1:7]]) if len(words) > 6 else None
 
 
 def open_paths(process_id: int) -> dict[str, str]:

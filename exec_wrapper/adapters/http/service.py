@@ -195,9 +195,9 @@ class Service:
         started_s = time.monotonic()
         while True:
             try:
-                self._await_barrier(started_s + timeout_s)
+                self.await_barrier(started_s + timeout_s)
                 if self._probe is None:  # A server that fails to load its application closes the connection too.
-                    self._await_barrier(started_s + timeout_s)
+                    self.await_barrier(started_s + timeout_s)
                 if self.container and not self._application[0].launch and self.container.may_be_proxy(self.tag):
                     self._await_upstream(started_s + timeout_s)
                 if not any(process.spec.replace_workers for process in self._application):
@@ -370,7 +370,7 @@ class Service:
         if self.container and is_running:
             try:
                 with self.shim.request(time.time_ns() // 1000, os.urandom(32)):
-                    self._await_barrier(time.monotonic() + _BARRIER_RETRY_S)
+                    self.await_barrier(time.monotonic() + _BARRIER_RETRY_S)
             except RequestFailed as error:
                 raise StartFailed(
                     "the container's server has failed after it began to listen; see its output above"
@@ -529,12 +529,13 @@ class Service:
         """Return the names of the processes that were left behind, and killed."""
         barrier = self._description.barrier
         # The barrier's page would run beside the request's tasks, and could draw their random numbers.
-        daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.had_loop_work else []
+        daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.may_have_loop else []
         if self._application and not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
-            self._await_barrier(deadline_s, on_wait)
+            self.await_barrier(deadline_s, on_wait)
         return daemons + late_work.await_end(deadline_s, on_wait)
 
-    def _await_barrier(self, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
+    def await_barrier(self, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
+        """Return when the worker has answered the barrier probe. Raises as `request` does."""
         barrier = self._description.barrier
         if barrier is None:
             return

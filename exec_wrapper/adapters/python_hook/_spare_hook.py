@@ -8,6 +8,7 @@ in native code, so the default generator also looks for a new request before eac
 import _thread
 import os
 import random
+import select
 import socket
 import sys
 from functools import partial, wraps
@@ -15,24 +16,16 @@ from importlib.machinery import PathFinder, SourceFileLoader
 from typing import Any, Callable, Dict
 from weakref import WeakValueDictionary
 
-GET_REQUEST, BEGIN_TIMERS, END_TIMERS, BEGIN_TASK, END_TASK, SET_SYNCHRONOUS = range(0x53500000, 0x53500006)
-BEGIN_JOB, END_JOB, IS_TIMER = range(0x53500007, 0x5350000A)
+GET_REQUEST, SET_SYNCHRONOUS = 0x53500000, 0x53500001
 call_shim = partial(os.getpriority, os.PRIO_PROCESS)
 """See shim/preload/hooks.c."""
-ThreadLocal = _thread._local
-"""Saved before gevent replaces it with one for each greenlet."""
 
 _WATCHERS = {
-    "anyio.to_thread": ("_spare_executors", "watch_run_sync"),
     "celery.backends.redis": ("_spare_celery", "poll_for_results"),
     "celery.events.dispatcher": ("_spare_celery", "send_no_events"),
     "celery.worker.consumer": ("_spare_celery", "work_alone"),
-    "concurrent.futures.interpreter": ("_spare_executors", "watch_interpreters"),
-    "concurrent.futures.thread": ("_spare_executors", "watch_futures"),
-    "eventlet.hubs.hub": ("_spare_greenlets", "watch_eventlet"),
-    "gevent.hub": ("_spare_greenlets", "watch_gevent"),
-    "trio._core._run": ("_spare_trio", "watch"),
-    "trio.to_thread": ("_spare_executors", "watch_run_sync"),
+    "concurrent.futures.interpreter": ("_spare_interpreters", "seed_jobs"),
+    "trio._core._run": ("_spare_trio", "fix_order"),
 }
 """The function that gets each of these modules once it is loaded."""
 _SEED_BYTES = 37
@@ -77,7 +70,9 @@ def reseed(seed: bytes, request: int) -> None:
 
 def _accept_and_reseed(listener: socket.socket) -> Any:
     connection = _accept(listener)
-    if sys._getframe(1).f_globals.get("__name__") == "gunicorn.workers.sync" and "_spare_greenlets" not in sys.modules:
+    caller = sys._getframe(1).f_globals
+    # gevent and Eventlet replace `select` with an event loop.
+    if caller.get("__name__") == "gunicorn.workers.sync" and select.select.__module__ == "select":
         call_shim(SET_SYNCHRONOUS)
     follow_request()
     return connection
@@ -147,9 +142,7 @@ class _ImportWatcher:
         if spec and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _AdaptingLoader(name, spec.loader.path)
             return spec
-        if name == "asyncio.runners":  # The classes of event loops are complete by now.
-            __import__("_spare_asyncio").install()
-        elif name == "celery.app.base":
+        if name == "celery.app.base":
             # Each message has a reply address, which Celery derives from a memory address and a network address.
             __import__("kombu.common").common.oid_from = lambda *_, **__: "spare"
             # A process declares a queue only once, even if the request that has declared it is undone.
@@ -170,7 +163,5 @@ def install() -> None:
     socket.socket.accept = _accept_and_reseed  # type: ignore[method-assign,assignment]
     os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
     sys.meta_path.insert(0, _ImportWatcher)
-    if "asyncio" in sys.modules:  # A .pth file has imported it.
-        _ImportWatcher.find_spec("asyncio.runners")
     for name in _WATCHERS.keys() & sys.modules.keys():
         _adapt(name, sys.modules[name])

@@ -37,8 +37,6 @@ _JAVA_OPTIONS = _HOOKS / "java.options"
 """The builder adds this file, and the agent that it loads, to an image with a JVM."""
 _PAGE_BYTES = 131072
 _IDS_MAX = 64
-_MONOTONIC_EPOCH_NS = 10**18
-"""As in preload/clocks.c."""
 _WORKER_WAIT_S = 0.0005
 """About the cost of a barrier probe."""
 
@@ -159,10 +157,8 @@ class _Page(ctypes.Structure):
         ("members", c_int32 * 64),
         ("sleeps", _Sleep * 32),
         ("may_have_loop", c_uint32),
-        ("loop_work", c_uint32),
-        ("had_loop_work", c_uint32),
-        ("writer_count", c_uint32),
-        ("writers", c_int32 * 64),
+        ("worker_count", c_uint32),
+        ("workers", c_int32 * 16),
         ("asked_threads", c_uint32 * 32),
         ("draws", c_uint32 * 1000),
         ("redis_draws", c_uint32),
@@ -176,14 +172,13 @@ class _Page(ctypes.Structure):
         ("start_time_us", c_int64),
         ("was_refused", c_uint32),
         ("lane", c_uint32),
-        ("monotonic_offset_ns", c_int64),
         ("access", c_uint8),
-        ("holds_timers", c_uint8),
         ("adapter_pid", c_int32),
         ("database_messages", c_uint32),
         ("redis_messages", c_uint32),
         ("stray_pid", c_int32),
         ("stray_program", c_char * 32),
+        ("alarms", _Sleep * 32),
         ("settled_monotonic_ns", c_int64),
         ("settled_wall_us", c_int64),
         ("daemon_monotonic_ns", c_int64),
@@ -368,15 +363,8 @@ class Shim:
         self._memory[_PER_REQUEST], self._page.foreign_count = _ZEROS, 0
         self._page.start_time_us = timestamp_us
         self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
-        if self._page.monotonic_offset_ns:
-            self.set_monotonic_clock(timestamp_us)
         self._generation += 1
         self._page.generation = self._generation
-
-    def set_monotonic_clock(self, timestamp_us: int) -> None:
-        """Derive the monotonic clock from this time, and later from each request's. Call it before a process starts."""
-        now_ns = self._page.settled_monotonic_ns or time.monotonic_ns()
-        self._page.monotonic_offset_ns = timestamp_us * 1000 - _MONOTONIC_EPOCH_NS - now_ns
 
     # ── supervisors ──
 
@@ -393,15 +381,13 @@ class Shim:
     def set_settled_clock(self, monotonic_ns: int) -> None:
         """Say where the clock of a new supervisor of the application starts."""
         self._page.settled_monotonic_ns = monotonic_ns
-        if self._page.monotonic_offset_ns:
-            self.set_monotonic_clock(self._page.time_us if self.is_open else time.time_ns() // 1000)
 
     def reset_settled_time(self) -> None:
         """Set the wall clock of a supervised application to the time of the open request, or else to the real time."""
         self._page.settled_wall_us = self._page.time_us if self.is_open else time.time_ns() // 1000
 
     def has_sleeping_thread(self) -> bool:
-        """Return whether a thread without a supervisor will continue the request's work after a sleep."""
+        """Return whether a thread without a supervisor is in a timed wait that it began in the request."""
         return any(self._memory[_SLEEPS]) and any(os.path.exists(f"/proc/{thread}") for thread in self.sleeps())
 
     @property
@@ -484,16 +470,6 @@ class Shim:
         """Whether a process that has worked for the last request is not known to be synchronous."""
         return bool(self._page.may_have_loop)
 
-    @property
-    def has_loop_work(self) -> bool:
-        """Whether a hook knows of an unfinished task or timer of the last request."""
-        return bool(self._page.loop_work)
-
-    @property
-    def had_loop_work(self) -> bool:
-        """Whether the last request has had such work. It may have woken older tasks, which no hook counts."""
-        return bool(self._page.had_loop_work)
-
     def take_tick_count(self) -> int:
         """Return by how many microseconds the last request has advanced the clock, once; see agreed/ticks.c."""
         count, self._page.tick_count = self._page.tick_count, 0
@@ -507,11 +483,6 @@ class Shim:
         """Return threads of the SQL databases that serve a connection of another lane. Some may be missing."""
         entries = (self._first or self)._page.database_threads[:]
         return [entry >> 8 for entry in entries if entry and entry & 0xFF != self._page.lane]  # (thread << 8) | lane
-
-    def has_tasks(self) -> bool:
-        """Return whether the agent for Java knows of unfinished tasks. It counts them at the end of the page."""
-        generation, count = divmod(int.from_bytes(self._memory[-8:], "little"), 1 << 24)
-        return generation == self._generation and count > 0
 
     @property
     def is_open(self) -> bool:
@@ -580,9 +551,9 @@ class Shim:
         """Return the ids of the processes that have worked for the last request, and were there before it."""
         return _listed(self._page.members, self._page.member_count)
 
-    def writers(self) -> list[int]:
-        """Return the ids of the processes that the last request has started, and that have written to a store."""
-        return _listed(self._page.writers, self._page.writer_count)
+    def workers(self) -> list[int]:
+        """Return those of the `acceptors` that are known to be synchronous."""
+        return _listed(self._page.workers, self._page.worker_count)
 
     @property
     def touched_path(self) -> Path:
@@ -617,12 +588,13 @@ class Shim:
         return writes
 
     def sleeps(self) -> dict[int, float]:
-        """Return the threads that will continue the request's work, each with the `time.monotonic` of that moment."""
-        return {
-            sleep.thread: abs(sleep.due_ns) / 1e9
-            for sleep in self._page.sleeps
-            if sleep.thread and (sleep.due_ns >= 0 or self.has_loop_work)
-        }
+        """Return threads that have begun a timed wait in the request, each with the `time.monotonic` of its end."""
+        return {sleep.thread: sleep.due_ns / 1e9 for sleep in self._page.sleeps if sleep.thread}
+
+    def alarm_s(self, process_id: int) -> float:
+        """Return the `time.monotonic` of a process's last `SIGALRM`, which may be past, or 0."""
+        alarm = self._page.alarms[process_id % len(self._page.alarms)]
+        return float(alarm.due_ns / 1e9 if alarm.thread == process_id else 0)
 
     def take_stray_writer(self) -> str | None:
         """Return the process that has written to a store without a request since the last call, if there is one."""
@@ -631,10 +603,6 @@ class Shim:
             return None
         self._page.stray_pid = 0
         return f"{self._page.stray_program.decode(errors='replace')} (pid {process_id})"
-
-    def hold_timers(self, is_held: bool) -> None:
-        """Make threads that wake up by themselves sleep longer, or let them continue."""
-        self._page.holds_timers = is_held
 
     @property
     def access(self) -> int:

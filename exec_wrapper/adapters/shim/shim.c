@@ -1,7 +1,7 @@
 /* The shim: a library preloaded into a service, which hides from it whatever differs between replicas.
  *
  * The adapter opens a shared page before a request and closes it afterwards (__init__.py). The page has the request's
- * agreed time and seed. It also carries what the adapter cannot see from outside: which threads will wake up again,
+ * agreed time and seed. It also carries what the adapter cannot see from outside: when waiting threads will wake up,
  * and which writes no request has caused.
  *
  * A database (SPARE_SHIM_DATABASE) gets only the wall clock and the random stream, and only in threads that have
@@ -53,7 +53,6 @@
 #include <sys/sysinfo.h>
 #include <sys/sysmacros.h>
 #include <sys/time.h>
-#include <sys/timerfd.h>
 #include <sys/times.h>
 #include <sys/uio.h>
 #include <sys/un.h>

@@ -8,6 +8,7 @@
 #define ACCEPTORS_MAX 16
 #define MEMBERS_MAX 64
 #define SLEEPS_MAX 32
+#define ALARM_SLOTS 32
 #define LANES_MAX 48 /* In a database for SQL clients, each connection has a lane. */
 #define IDS_MAX 64
 #define ASKED_THREAD_SLOTS 32
@@ -41,13 +42,10 @@ struct shared_page {
     int32_t idle_acceptor;            /* the last of them to ask for its next connection, until it gets one */
     uint32_t member_count;
     int32_t members[MEMBERS_MAX]; /* older processes that joined; the adapter waits until their threads are idle */
-    /* Threads that will go on working for the request. A negated time counts only while there is `loop_work`. */
-    struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX];
+    struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX]; /* threads in a timed wait; some may be missing */
     uint32_t may_have_loop; /* a member is not known to be synchronous */
-    uint32_t loop_work;     /* the unfinished tasks, and the loops with timers, that the hooks have reported */
-    uint32_t had_loop_work; /* they have reported any */
-    uint32_t writer_count;
-    int32_t writers[MEMBERS_MAX]; /* the last new processes that have written to a store */
+    uint32_t worker_count;
+    int32_t workers[ACCEPTORS_MAX]; /* the acceptors that are known to be synchronous */
     uint32_t asked_threads[ASKED_THREAD_SLOTS]; /* threads of databases that have received a message */
     uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */
     uint32_t redis_draws;         /* only the relay of Redis uses this and `redis_messages` */
@@ -62,14 +60,13 @@ struct shared_page {
 
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
     uint32_t lane;
-    int64_t monotonic_offset_ns; /* see clocks.c; 0 without `agreed_monotonic_clock` */
     uint8_t access;
-    uint8_t holds_timers;
     int32_t adapter_pid;
     uint32_t database_messages; /* those that a database has received or sent, except the adapter's */
     uint32_t redis_messages;
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
+    struct sleep alarms[ALARM_SLOTS]; /* see `list_alarm`; a process id selects its entry */
     int64_t settled_monotonic_ns, settled_wall_us, daemon_monotonic_ns; /* the supervisors' clocks; see clocks.c */
     int64_t run_time_us;                                       /* the agreed time of a daemon's run; see files.c */
     uint8_t lists_launches;                                    /* see parking.c */

@@ -8,9 +8,6 @@
  * requests, when it is real. It therefore stops at its real value when a process joins a request, and catches up
  * afterwards. Replicas agree on durations, but not on its value. All threads of a process share it.
  *
- * With `agreed_monotonic_clock`, it is instead set from the agreed time at the start of each request, and runs on from
- * there afterwards. It then steps back if a request was under way for longer than the one before, which delays timers.
- *
  * Under a supervisor, a process always reads that one's clocks, which the page shows. Its waits are left alone.
  */
 
@@ -19,7 +16,6 @@
 #define DAEMON_SPIN_READS 4096 /* since its last wait, from any call site; then a step follows every 256 reads */
 #define DAEMON_MONOTONIC_SPIN_READS (1 << 21) /* V8 times its own work, with a number of reads that varies */
 #define MODE_QUESTION 0x5350   /* only a supervisor knows this timer, and returns the mode */
-#define MONOTONIC_EPOCH_NS (1000000000 * SECOND_NS) /* the wall-clock time at which the agreed monotonic clock was 0 */
 
 enum clock_kind { WALL, MONOTONIC, CPU };
 
@@ -58,23 +54,10 @@ static int64_t advance_to(int64_t ns) {
     return known;
 }
 
-/* How far the agreed monotonic clock is ahead of the real one; 0 if the process does not use it. */
-static int64_t monotonic_offset_ns(void) {
-    return is_application() && !process.needs_steady_clock && process.mode != DAEMON ? page->monotonic_offset_ns : 0;
-}
-
-static int64_t monotonic_ns(void) {
-    if (!process.mode && in_request()) return advance_to(0);
-    int64_t offset_ns = monotonic_offset_ns();
-    if (process.mode && offset_ns) offset_ns += self.ticks_ns;
-    return offset_ns ? real_ns(CLOCK_MONOTONIC) + offset_ns : advance_to(real_ns(CLOCK_MONOTONIC));
-}
+static int64_t monotonic_ns(void) { return advance_to(!process.mode && in_request() ? 0 : real_ns(CLOCK_MONOTONIC)); }
 
 /* Call this before the process joins a request. */
-static void stop_monotonic_clock(void) {
-    if (!monotonic_offset_ns()) advance_to(real_ns(CLOCK_MONOTONIC));
-    else __atomic_store_n(&process.monotonic_ns, page->time_us * 1000 - MONOTONIC_EPOCH_NS, __ATOMIC_SEQ_CST);
-}
+static void stop_monotonic_clock(void) { advance_to(real_ns(CLOCK_MONOTONIC)); }
 
 /* An application's wall clock includes only the whole seconds of a thread's waits, because the number of short waits,
  * for example for a child process, differs between replicas. */

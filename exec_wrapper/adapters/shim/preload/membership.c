@@ -1,7 +1,8 @@
 /* Which processes and threads work for the request. All others see the real system.
  *
  * An application's process joins, with all of its threads, when it accepts a connection or receives data from a socket,
- * and stays a member until the page closes. A program that starts while the page is open is a member too.
+ * and stays a member until the page closes. A program that starts while the page is open is a member too,
+ * and so is a *helper*: an older descendant of a synchronous worker, which may get its work through a pipe.
  *
  * A database thread joins only when it receives data, so that new and reused connections draw the same random bytes.
  * Its background threads keep the real clock, or they would spin.
@@ -20,6 +21,35 @@ static void join(void) {
     }
 }
 
+/* Returns 0 if the process is gone. This allocates no memory, since an allocator may read the clock. */
+static pid_t parent_of(pid_t id) {
+    char text[128];
+    snprintf(text, sizeof text, "/proc/%d/stat", id);
+    long fd = bare_call(SYS_openat, AT_FDCWD, (long)text, O_RDONLY | O_CLOEXEC, 0, 0, 0);
+    if (fd < 0) return 0;
+    long size = bare_call(SYS_read, fd, (long)text, sizeof text - 1, 0, 0, 0);
+    bare_call(SYS_close, fd, 0, 0, 0, 0, 0);
+    text[size < 0 ? 0 : size] = 0;
+    const char *name_end = strrchr(text, ')');
+    return name_end ? atoi(name_end + strlen(") S ")) : 0;
+}
+
+static bool is_worker(pid_t id) {
+    for (uint32_t at = 0; at < page->worker_count && at < ACCEPTORS_MAX; at++)
+        if (page->workers[at] == id) return true;
+    return false;
+}
+
+/* A helper wakes up only after its worker has accepted the request, so one look suffices. */
+static void join_if_helper(uint64_t generation) {
+    if (!page->worker_count || process.examined_generation == generation) return;
+    int saved = errno;
+    pid_t ancestor = bare_call(SYS_getppid, 0, 0, 0, 0, 0, 0);
+    while (ancestor > 1 && ancestor != page->adapter_pid && !is_worker(ancestor)) ancestor = parent_of(ancestor);
+    if (is_worker(ancestor)) join();
+    process.examined_generation = generation, errno = saved;
+}
+
 static void begin_accept(void) {
     if (has_accepted()) __atomic_store_n(&page->idle_acceptor, REAL(getpid)(), __ATOMIC_SEQ_CST);
 }
@@ -28,12 +58,12 @@ static int accepted(int fd) {
     if (fd < 0 || is_database || process.mode == DAEMON) return fd;
     join();
     if (page) __atomic_store_n(&page->idle_acceptor, 0, __ATOMIC_SEQ_CST);
-    self.is_timer = false;
     if (in_request() && !has_accepted()) {
         self.accepted_generation = self.generation;
         if (__atomic_exchange_n(&process.seeded_generation, self.generation, __ATOMIC_SEQ_CST) != self.generation)
             reseed_worker();
         LIST_PROCESS(acceptors, acceptor_count, REAL(getpid)());
+        if (process.is_synchronous) list_worker();
     }
     return fd;
 }
@@ -64,29 +94,9 @@ ssize_t recvfrom(int fd, void *data, size_t size, int flags, __SOCKADDR_ARG from
     return received(fd, REAL(recvfrom)(fd, data, size, flags, from, from_size));
 }
 
-struct thread_start { void *(*run)(void *); void *argument; uint64_t generation; };
-
-static void *run_as_member(void *pointer) {
-    struct thread_start start = *(struct thread_start *)pointer;
-    free(pointer);
-    self.born_generation = start.generation;
-    return start.run(start.argument);
-}
-
-int pthread_create(pthread_t *thread, const pthread_attr_t *attributes, void *(*run)(void *), void *argument) {
-    if (!in_application()) return REAL(pthread_create)(thread, attributes, run, argument);
-    struct thread_start *start = malloc(sizeof *start);
-    if (!start) return EAGAIN;
-    *start = (struct thread_start){run, argument, self.generation};
-    int error = REAL(pthread_create)(thread, attributes, run_as_member, start);
-    if (error) free(start);
-    return error;
-}
-
 static void number_process(void) {
-    process.born_generation = has_joined() && !is_ordered_start() ? process.generation : 0;
-    process.number = process.born_generation ? 1 + count(&page->process_count) : 0;
-    self.accepted_generation = self.has_written = 0;
+    process.number = has_joined() && !is_ordered_start() ? 1 + count(&page->process_count) : 0;
+    self.accepted_generation = process.listed_generation = process.examined_generation = 0;
 }
 
 static void remember_setting(int index, const char *name) {
@@ -116,6 +126,7 @@ __attribute__((constructor)) static void start_shim(void) {
     if (!path || clock_path) return;
     struct shared_page *mapped = map_page(path);
     is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
+    is_postgresql = is_database && EXPORTED("ProcessUtility_hook");
     serves_sql = getenv("SPARE_SHIM_SQL") && EXPORTED("ProcessUtility_hook");
     if (is_database) keep_password();
     remember_setting(0, "LD_PRELOAD");
@@ -126,7 +137,6 @@ __attribute__((constructor)) static void start_shim(void) {
     find_supervisor();
     process.program_hash = hash_of_program(program_invocation_short_name);
     process.is_synchronous = is_synchronous_program(program_invocation_short_name);
-    process.needs_steady_clock = mapped->monotonic_offset_ns && EXPORTED("node_module_register");
     if (!is_database) stop_monotonic_clock(), process.generation = open_generation();
     enter_container();
     park_or_list();

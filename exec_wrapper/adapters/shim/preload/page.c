@@ -32,40 +32,33 @@ static void add_id(struct ids *set, uint32_t id) {
 
 static struct shared_page *process_page;
 static const volatile int64_t *given_time_us; /* if set, this is the wall clock, and there is no page */
-static bool is_database, serves_sql;
+static bool is_database, is_postgresql, serves_sql;
 static char *settings[SETTING_COUNT]; /* the environment that a child needs to load the shim */
 
 static struct {
     uint64_t generation;      /* the last request that an application's process has joined */
-    uint64_t born_generation; /* the request that has started it */
-    uint64_t seeded_generation;
+    uint64_t seeded_generation, listed_generation, examined_generation;
     int64_t monotonic_ns;     /* the highest value that any of its threads has seen */
     uint32_t program_hash, number;
     bool is_synchronous;      /* see hooks.c */
-    bool needs_steady_clock;  /* Node.js; see its hook */
     enum { UNSUPERVISED, SETTLED, DAEMON } mode;
 } process;
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
-    uint64_t generation, accepted_generation, born_generation;
+    uint64_t generation, accepted_generation;
     int64_t waited_ns, ticks_ns;
     int64_t last_wall_ns; /* the last value of the wall clock; 0 if the real clock was read */
     const void *reader;
     unsigned read_count, monotonic_read_count, empty_wait_count;
-    int64_t late_work_ends_ns, task_work_ends_ns;
-    struct sleep *loop_timers; /* its entry in the page, while its event loop has timers of this request */
-    bool runs_loop;   /* a hook has reported tasks or timers of this request */
-    bool runs_job;    /* a hook has reported that it runs a job of this request */
     bool feigns_fork; /* see FEIGN_FORK in hooks.c */
-    bool has_written; /* to a store, during this request */
     bool is_root;     /* when it entered the request */
-    bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
     struct shared_page *lane_page; /* in a database: the page of the connection's lane, unless that is lane 0 */
 } self;
 
 #define page (self.lane_page ? self.lane_page : process_page)
 
 static void join(void);
+static void join_if_helper(uint64_t generation);
 /* Such a process has one connection, which is from a lane of the adapter. */
 static bool serves_sql_client(void) { return serves_sql && self.lane_page; }
 static void observe_sql_session(void);
@@ -76,10 +69,8 @@ static uint64_t open_generation(void) { return page ? __atomic_load_n(&page->gen
 
 static void enter(uint64_t generation) {
     self.generation = generation;
-    self.waited_ns = self.ticks_ns = self.late_work_ends_ns = self.task_work_ends_ns = 0;
-    self.read_count = self.monotonic_read_count = 0;
-    self.empty_wait_count = self.has_written = self.runs_loop = self.runs_job = 0;
-    self.loop_timers = NULL;
+    self.waited_ns = self.ticks_ns = 0;
+    self.read_count = self.monotonic_read_count = self.empty_wait_count = 0;
     self.is_root = !is_database && !geteuid();
 }
 
@@ -87,6 +78,7 @@ static void enter(uint64_t generation) {
  * Under a supervisor, a process runs only for the open request, even if it has not joined. */
 static bool in_request(void) {
     uint64_t generation = open_generation();
+    if (generation && generation != process.generation && !is_database && !process.mode) join_if_helper(generation);
     if (!generation || (!process.mode && generation != (is_database ? self.generation : process.generation))) return false;
     if (self.generation != generation) enter(generation);
     return true;

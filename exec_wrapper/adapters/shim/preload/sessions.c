@@ -29,10 +29,7 @@ static void report_sequences(void), report_digest(char kind), report_signature(c
 /* ---- Timeouts ---- */
 
 /* The server's timers would read a clock that stands still, and would end a connection that other sessions share. The
- * engine and the proxy keep the time instead. */
-int setitimer(__itimer_which_t which, const struct itimerval *value, struct itimerval *former) {
-    return put_message ? 0 : REAL(setitimer)(which, value, former);
-}
+ * engine and the proxy keep the time instead, and `setitimer` in waits.c does nothing. */
 
 /* A statement keeps the `statement_timeout` that it began with. After a refusal, the values of that moment stay. */
 static void report_timeouts(bool is_between_statements) {

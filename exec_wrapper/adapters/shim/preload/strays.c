@@ -1,12 +1,6 @@
-/* Reports changes to a store that no request has caused: those between requests, and those of a timer.
- *
- * The stores find every change themselves. The report names the process, and tells the adapter that a change during a
- * request is not the request's own.
- */
+/* Names the process that changes a store between requests. The stores find every change themselves. */
 
-static bool is_stray(void) {
-    return is_application() && (!open_generation() || page->names_writers || (self.is_timer && !has_accepted()));
-}
+static bool is_stray(void) { return is_application() && (!open_generation() || page->names_writers); }
 
 /* A copy, because the C library's name points into the arguments, which many servers overwrite with a title. */
 static char program_name[sizeof page->stray_program];
@@ -34,13 +28,7 @@ static bool leads_to_store(int fd) {
 
 /* Call this before and after a write, because the adapter may look at any moment in between. */
 static void note_write(int fd) {
-    if (!is_application() || has_accepted()) return;
-    bool stray = is_stray();
-    if (!stray && !in_request()) return; /* a helper that gets its work through a pipe */
-    if ((self.has_written && !stray) || !leads_to_store(fd)) return;
-    self.has_written = true;
-    if (stray) report_stray();
-    else if (process.number) page->writers[count(&page->writer_count) % MEMBERS_MAX] = REAL(getpid)();
+    if (is_stray() && leads_to_store(fd)) report_stray();
 }
 
 static void note_new_name(int directory, const char *path, bool may_be_log) {
@@ -48,7 +36,7 @@ static void note_new_name(int directory, const char *path, bool may_be_log) {
     if (is_application() && !is_stray()) tick_for_name(directory, path);
 }
 
-/* The path is not examined. A false report costs one repeated request. */
+/* The path is not examined. A report only supplies a name. */
 static long note_changed_name(long result) {
     if (result >= 0 && is_stray()) report_stray();
     return result;

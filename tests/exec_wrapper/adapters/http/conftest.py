@@ -104,5 +104,7 @@ def sites(shim_library: str) -> Iterator[Sites]:
 def unruly(sites: Sites, variables: dict[str, str] | None = None, **changes: Any) -> Description:
     description = sites.describe(**changes)
     process = description.processes[0]
-    process = replace(process, command=[*process.command[:-1], "unruly_site:application"])
+    # A synchronous worker with a timer could serve no request.
+    options = ["--worker-class=gthread"] if "TICKING" in (variables or {}) else []
+    process = replace(process, command=[*process.command[:-1], *options, "unruly_site:application"])
     return replace(description, processes=[process], environment=description.environment | (variables or {}))

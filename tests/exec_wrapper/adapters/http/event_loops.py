@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from exec_wrapper.adapter_contract import make_context
 from exec_wrapper.adapters.http.adapter import GenericAdapter
-from exec_wrapper.protocol.description import Barrier
+from exec_wrapper.protocol.description import Barrier, Description
 from exec_wrapper.service_adapter import Outcome
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get
 
@@ -22,12 +21,16 @@ def app(request, start):
 GUNICORN = [sys.executable, "-m", "gunicorn", "--no-control-socket", "--bind=unix:SOCKET", "page:app"]
 
 
-def start(sites: Sites, command: list[str], directory: Path = Path(__file__).parent, **changes: Any) -> GenericAdapter:
+def describe(sites: Sites, command: list[str], directory: Path = Path(__file__).parent, **changes: Any) -> Description:
     description = sites.describe(barrier=Barrier(path="/"), **changes)
     path = description.http_address.removeprefix("unix:")
     command = [word.replace("SOCKET", path).replace("QUOTED", quote(path, safe="")) for word in command]
     process = replace(description.processes[0], command=command, working_directory=str(directory))
-    return sites.start(replace(description, processes=[process]))
+    return replace(description, processes=[process])
+
+
+def start(sites: Sites, *arguments: Any, **changes: Any) -> GenericAdapter:
+    return sites.start(describe(sites, *arguments, **changes))
 
 
 def repeatable(adapter: GenericAdapter, path: str) -> Outcome:
@@ -37,9 +40,3 @@ def repeatable(adapter: GenericAdapter, path: str) -> Outcome:
     adapter.rewind(sequence)
     assert execute(adapter, get(path)) == first
     return first
-
-
-def waited_s(adapter: GenericAdapter) -> float:
-    """The sum of the loop's expired waits during the last request. A slow processor does not add to it."""
-    seen = Path(adapter._description.environment["NOTES"]).with_name("barrier-time").read_text()
-    return float(seen) - make_context(adapter.cursor() - 1).timestamp_us / 1e6

@@ -16,15 +16,15 @@ pytestmark = pytest.mark.slow
 
 
 class Scene:
-    """Stands in for the shim's page. A member's sleep ends just as the adapter reads it in its second pass."""
+    """Stands in for the shim's page. A database's sleep ends just as the adapter reads it in its second pass."""
 
-    access, database_messages, has_loop_work, may_have_loop = READ_WRITE, 0, False, True
+    access, database_messages, may_have_loop = READ_WRITE, 0, True
 
     def __init__(self, resources: ExitStack) -> None:
         self._resources, self._has_waited = resources, False
         self._busy: subprocess.Popen[bytes] | None = None
         self.member = self.start()
-        self.databases: list[int] = []
+        self.databases = [self.member.pid]
 
     def start(self) -> subprocess.Popen[bytes]:
         """Return a process that is idle until its input is closed."""
@@ -57,14 +57,11 @@ class Scene:
     def members(self) -> list[int]:
         return [self.member.pid]
 
-    def writers(self) -> list[int]:
+    def workers(self) -> list[int]:
         return []
 
     def asked_threads(self) -> list[int]:
         return []
-
-    def has_tasks(self) -> bool:
-        return False
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -38,7 +37,7 @@ def notices(adapter: GenericAdapter, kind: str) -> list[str]:
     return [notice.text for notice in adapter.take_notices() if notice.kind == kind]
 
 
-@pytest.mark.parametrize("page", ["child", "detached", "thread", "pool", "short-timer"])
+@pytest.mark.parametrize("page", ["child", "detached", "thread", "pool"])
 def test_work_after_the_reply_belongs_to_the_request(adapter: GenericAdapter, page: str) -> None:
     sequence = adapter.cursor()
     first = execute(adapter, get(f"/{page}?by-{page}"))
@@ -49,7 +48,7 @@ def test_work_after_the_reply_belongs_to_the_request(adapter: GenericAdapter, pa
     assert notices(adapter, STRAY_CHANGE) == []
 
 
-@pytest.mark.parametrize("page", ["daemon", "half-thread"])
+@pytest.mark.parametrize("page", ["daemon", "timer"])
 def test_work_that_cannot_end_in_time_is_stopped_and_undone(adapter: GenericAdapter, page: str) -> None:
     before = state_parts(adapter)
     reply, update = execute(adapter, get(f"/{page}?left-by-{page}"))
@@ -63,28 +62,9 @@ def test_a_daemon_that_only_waits_is_killed_and_the_request_succeeds(adapter: Ge
     assert processes_with("only-waiting") == []
 
 
-@pytest.mark.long
-def test_a_thread_that_only_polls_is_left_running(sites: Sites) -> None:
-    adapter = sites.start(unruly(sites))
-    for path in ("/poller", "/write?one", "/write?two"):
-        assert execute(adapter, get(path)).reply.startswith(b"HTTP/1.1 200 ")
-
-
-def test_the_job_of_a_worker_thread_belongs_to_the_request_even_while_timers_are_held(sites: Sites) -> None:
-    description = unruly(sites, {"WORKERS": "1"})
-    adapter = sites.start(description)
-    Path(description.environment["NOTES"], "stray").touch()
-    for number in range(2):
-        for page in ("job", "polled-job"):
-            assert f"{page}-{number}".encode() in execute(adapter, get(f"/{page}?{page}-{number}")).update
-    assert len(notices(adapter, STRAY_CHANGE)) == 1
-
-
-def test_a_helper_process_stays_and_its_writes_belong_to_the_request(adapter: GenericAdapter, caplog: Any) -> None:
-    caplog.set_level("INFO")
+def test_a_helper_process_stays_and_its_writes_belong_to_the_request(adapter: GenericAdapter) -> None:
     assert execute(adapter, get("/helper")).reply.startswith(b"HTTP/1.1 200 ")
     assert b"by-helper" in execute(adapter, get("/helper?by-helper")).update
-    assert "repeating" not in caplog.text
 
 
 def test_a_sync_during_a_snapshot_does_not_let_a_timer_run(sites: Sites) -> None:
@@ -100,13 +80,13 @@ def test_a_sync_during_a_snapshot_does_not_let_a_timer_run(sites: Sites) -> None
 
 
 @pytest.mark.needs("node")
-def test_node_timers_after_the_reply_belong_to_the_request(sites: Sites) -> None:
+def test_node_s_work_after_the_reply_belongs_to_the_request(sites: Sites) -> None:
     description = sites.describe()
     script = """
-    const fs = require("fs").promises, { setTimeout: sleep } = require("timers/promises");
+    const fs = require("fs").promises;
     require("http").createServer(async (request, reply) => {
       reply.end();
-      await fs.readdir("/"), await sleep(100), await fs.writeFile(process.env.NOTES + request.url, `${Math.random()}`);
+      await fs.readdir("/"), await fs.writeFile(process.env.NOTES + request.url, `${Math.random()}`);
     }).listen(process.argv[1]);"""
     command = ["node", "-e", script, description.http_address.removeprefix("unix:")]
     adapter = sites.start(replace(description, processes=[replace(description.processes[0], command=command)]))
@@ -149,16 +129,6 @@ def test_an_idle_adapter_undoes_a_stray_change(sites: Sites) -> None:
         stray.write_text("x")
         until(lambda: adapter.prepare_next_request() or not stray.exists(), "the change is undone")
         assert notices(adapter, STRAY_CHANGE) == ["a process without the shim changed notes: file stray"]
-
-
-@pytest.mark.long
-def test_a_late_timer_is_a_stray(sites: Sites) -> None:
-    description = unruly(sites)
-    adapter, late = sites.start(description), Path(description.environment["NOTES"], "late")
-    assert execute(adapter, get("/timer?late")).update == b""
-    until(lambda: late.exists() and late.read_text(), "the timer has written")
-    assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
-    assert [text.rpartition(": ")[2] for text in notices(adapter, STRAY_CHANGE)] == ["file late"]
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import itertools
 import os
-import queue
 import subprocess
 import threading
 import time
@@ -44,26 +43,13 @@ def tick(name: str) -> None:
         (NOTES / name).write_text(str(time.time()))
 
 
-def poll(_name: str) -> None:
-    while True:
-        threading.Event().wait(0.5)
-
-
 def in_thread(*steps: Callable[[str], object]) -> Callable[[str], None]:
     return lambda name: threading.Thread(target=lambda: [step(name) for step in steps], daemon=True).start()
 
 
-jobs: dict[float | None, queue.Queue[str]] = {None: queue.Queue(), 0.05: queue.Queue()}
 kept_open = os.open(NOTES / "kept", os.O_WRONLY | os.O_CREAT | os.O_APPEND) if os.environ.get("KEPT") else -1
 counter = itertools.count()
 helpers: list[subprocess.Popen[str]] = []
-
-
-def work_on_jobs(timeout_s: float | None) -> None:
-    time.sleep(0.02)
-    while True:
-        with suppress(queue.Empty):
-            write_later(jobs[timeout_s].get(timeout=timeout_s))
 
 
 def ask_helper(name: str) -> None:
@@ -84,24 +70,15 @@ PAGES: dict[str, Callable[[str], object]] = {
     "/detached": lambda name: detach('sleep 0.1; (sleep 0.1; date +%s >"$1") &', name),
     "/thread": in_thread(write_later),
     "/pool": lambda name: pool.submit(write_later, name),
-    "/short-timer": lambda name: threading.Timer(0.1, write_later, [name]).start(),
-    "/job": lambda name: jobs[None].put(name),
-    "/polled-job": lambda name: (time.sleep(0.1), jobs[0.05].put(name)),
     "/helper": ask_helper,
     "/idle-daemon": lambda name: detach('exec python3 -Sc "import signal; signal.pause()" "$1"', name),
     "/daemon": lambda name: detach('echo half >"$1"; sleep 1000; echo whole >"$1"', name),
     "/busy-daemon": lambda name: detach('while :; do date >>"$1"; sleep 0.1; done', name),
-    "/half-thread": in_thread(write_later, lambda _: time.sleep(1000)),
-    "/poller": in_thread(poll),
-    "/timer": lambda name: threading.Timer(6, write_later, [name]).start(),
+    "/timer": lambda name: threading.Timer(900, write_later, [name]).start(),
     "/deadlock": deadlock,
     "/fill-store": lambda name: fill(NOTES / name),
     "/fill-scratch": lambda name: fill(Path(os.environ.get("SCRATCH", "/var/tmp"), name)),
 }
-for timeout_s in jobs if os.environ.get("WORKERS") else ():
-    in_thread(work_on_jobs)(timeout_s)
-    while not jobs[timeout_s].not_empty._waiters:  # The first request must find it waiting for a job.
-        time.sleep(0.01)
 if os.environ.get("TICKING"):
     in_thread(tick)("ticks")
 

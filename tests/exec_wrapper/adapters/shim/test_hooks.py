@@ -93,29 +93,3 @@ print scalar grep { readline $_ } @clients;
 """
     output = subprocess.check_output(["perl", "-e", code], env=shim.preloaded({}), cwd=tmp_path, timeout=60)
     assert output == b"4"
-
-
-CLOCK_READERS = {
-    "python": """
-import sys, threading, time
-def wait():
-    start = time.monotonic_ns()
-    time.sleep(0.01), threading.Event().wait(0.01)
-    return start, time.monotonic_ns() - start >= 20_000_000
-assert wait()[1]
-print(flush=True)
-for _ in sys.stdin:
-    print(*wait(), flush=True)
-""",
-    "node": """console.log();
-process.stdin.on("data", () => setTimeout(console.log, 10, `${process.hrtime.bigint()}`, "True", performance.now()))""",
-}
-
-
-@pytest.mark.parametrize("language", CLOCK_READERS)
-def test_timers_work_with_an_agreed_monotonic_clock_even_if_it_steps_back(shim: Shim, language: str) -> None:
-    need(COMMANDS[language][0])
-    # The shim tells deadlines on the two clocks apart only while the agreed time is at most 19 years ahead.
-    shim.set_monotonic_clock((NOW_S + 10**8) * 10**6)
-    first, other, again = answers(shim, [*COMMANDS[language][:2], CLOCK_READERS[language]], [1, 2, 1])
-    assert (first, first[1], int(other[0]) - int(first[0])) == (again, b"True", 10**12)
