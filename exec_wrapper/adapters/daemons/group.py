@@ -15,7 +15,7 @@ _SYS_TGKILL = 234
 
 
 class Group:
-    """It ends with its first process. Only that of a kept server has further children, such as nginx."""
+    """Only that of a kept server has several children, such as nginx."""
 
     def __init__(self, spec: Process, detaches: bool = False) -> None:
         self.tag = process_table.new_tag()

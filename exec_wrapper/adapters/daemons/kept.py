@@ -201,8 +201,13 @@ class KeptDaemon:
 
     @property
     def has_exited(self) -> bool:
-        """Whether its first process has ended."""
-        return self._main.first.poll() is not None
+        """Whether all processes that were started for it have ended."""
+        return None not in self.statuses
+
+    @property
+    def statuses(self) -> list[int | None]:
+        """The exit status of each of those processes, or None while it runs."""
+        return [child.poll() for child in self._main.children]
 
     def leap(self, time_us: int) -> None:
         """Move its clock forward. The timers that are due by then fire in its next step."""
@@ -292,6 +297,8 @@ class KeptDaemon:
         """Return None while the life goes on, and otherwise `Ending.failure`."""
         first = self._main.first
         is_stopping = self.signal_us is not None
+        if not (is_stopping or report.state == ENDED or self.has_exited):
+            return None
         status = first.wait() if report.state == ENDED else first.poll() if report.state == IDLE else None
         awaited = self._groups if is_stopping else [self._main]
         is_working = report.state != ENDED and (status is None or any(group.is_working for group in awaited))

@@ -323,7 +323,7 @@ class Daemons:
         try:
             for spec in specs:
                 ServiceProcess(spec, launcher).prepare()
-                yield launcher.spawn(spec, spec.command, True, tag, supervisor=supervisor)
+                yield launcher.spawn(spec, spec.command, spec.preload, tag, supervisor=supervisor)
         except StartFailed as error:
             raise JobFailed(str(error)) from error
 

@@ -1,8 +1,9 @@
 """Runs a kept server: a daemon that also gets the clients' requests. See docs/internals/rules/kept-servers.md.
 
-Its record is a `Life`, as for any daemon. Every run changes the history, since the server may remember it (J1).
+Its record is a `Life`, as for any daemon. Every request changes the history, since the server may remember it (J1).
 """
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
@@ -10,7 +11,7 @@ from http import HTTPStatus
 
 from exec_wrapper.adapters.daemons import rules
 from exec_wrapper.adapters.daemons.companions import Companions
-from exec_wrapper.adapters.daemons.connection import ClientConnection
+from exec_wrapper.adapters.daemons.connection import NO_REPLY, ClientConnection
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
@@ -30,7 +31,10 @@ from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
+from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import RequestContext
+
+_logger = logging.getLogger(__name__)
 
 Wish = http.HttpRequest | str
 """A request for the server, the argument of the job `SERVER`, `RESTART_JOB`, or `ANSWER`."""
@@ -43,7 +47,10 @@ _DONE, _HAS_MORE, _HAS_FAILED = (
 )
 _DOWN = http.error_reply(503, "service-down", "The service has stopped, and starts again soon. Nothing was changed.")
 _DOWN.header_lines.append(b"Retry-After: 1")
-_UPSTREAM_TRIES, _UPSTREAM_PAUSE_US = 300, 200_000
+_RETRY_PAUSE_US = 200_000
+_RETRIES: dict[int, int] = {HTTPStatus.SERVICE_UNAVAILABLE: 50}
+_CONTAINER_RETRIES = {**_RETRIES, HTTPStatus.BAD_GATEWAY: 300}
+"""How often a start requests a page again, by its status. A server may listen before its application is ready."""
 _LOST = "too few replicas had its memory, as after a power cut or a request on which they differed"
 
 
@@ -57,6 +64,10 @@ class KeptServer:
         self._due_us = 0
         """When it has work to do, even if nothing else happens."""
         self._has_listened = False
+        self._pages: list[Request] = []
+        """Those that its start has yet to request."""
+        self._retries: dict[int, int] = {}
+        self._warm_up_failure = ""
         self._companions: Companions
         self._had_cron = False
         """Whether it ran cron when it was last stopped."""
@@ -99,6 +110,8 @@ class KeptServer:
     def end(self, reply: http.HttpReply, now_us: int, failure: str) -> Verdict:
         """End the life as after a crash (J6)."""
         self._daemons.kill(SERVER)
+        if failure != _LOST and not self._has_listened:
+            self._report_start(f"the server does not start: {failure}")
         return _verdict(reply, self._daemons.ended(SERVER, self._daemons.life(SERVER), now_us, failure))
 
     def run(self, wish: Wish, execution: Execution, body_bytes_max: int) -> Verdict:
@@ -117,7 +130,8 @@ class KeptServer:
         server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
         server.sequence = context.sequence
         starts_daemons = self._has_listened and wish in _TICKS and bool(self._companions.startable())
-        with self._stepping(server, execution, is_guarded=self._has_listened and not starts_daemons) as steps:
+        is_guarded, is_restart = self._has_listened and not starts_daemons, not self._has_listened or wish in _STOPS
+        with self._stepping(server, execution, is_guarded, is_restart) as steps:
             has_answer = self._pass_answer(server, execution)
             leap_us = now_us if has_answer else 0 if walks else now_us - rules.LAG_US
             if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
@@ -129,24 +143,36 @@ class KeptServer:
                 reply, ending = self._carry_out(ANSWER, steps, steps.finish(), body_bytes_max, reply)
             if not ending.has_exited:
                 self._companions.reap()
-        server.history, server.cut_us = new_id(context, 0), now_us if ending.is_cut else None
+            if not (wish in _STOPS or ending.is_cut) and (failure := self._exit()):
+                reply, ending = reply or NO_REPLY, steps.stop(ending)._replace(failure=failure)
+                self.close_client()
+        if ending.is_cut and not (self._has_listened or server.calls):  # The start goes on in the next run.
+            self._upkeep.service.report_start(True)
+        server.cut_us = now_us if ending.is_cut else None
         self._due_us = 0 if ending.is_cut else server.time_us + ending.due_us
         if self._has_listened:
             self._due_us = min(self._due_us, self._companions.due_us)
-        life = rules.recovered(life, now_us)._replace(history=server.history, reached_us=server.time_us)
         call = None if ending.has_exited else next(((one.call, one.rule) for one in server.calls), None)
-        if ending.has_exited:
-            life = self._after_exit(life, wish, now_us, ending.failure)
         verdict, self._parked = self._ledger.end_server_run(execution, reply, call, self._parked)
+        is_unchanged = not (is_new or ending.has_exited or has_answer) and life == rules.recovered(life, now_us)
+        if wish in _TICKS and is_unchanged and not (verdict.writes or self._upkeep.state.read_early()):
+            return verdict._replace(keeps_changes=False)  # J4
+        server.history = new_id(context, 0)
+        life = rules.recovered(life, now_us)._replace(history=server.history, reached_us=now_us)
+        if ending.has_exited:
+            life = self._after_exit(life._replace(reached_us=server.time_us), wish, now_us, ending.failure)
         return verdict._replace(writes={**verdict.writes, rules.key_of(SERVER): m.pack(life)})
 
     def _begin(self, life: Life, context: RequestContext) -> Life:
         """Start the server. If the last life had cron, the daemons start with it, and the clock catches up (J8)."""
         self.close_client()
         self._has_listened, self._had_cron, self._parked = False, False, ""
+        description = self._upkeep.description
+        self._pages, self._warm_up_failure = [*description.warm_up] or [Request("/")] * bool(description.container), ""
+        self._retries = dict(_CONTAINER_RETRIES if description.container else _RETRIES)
         server = self._daemons.start(SERVER, life, context)
         server.time_us = max(server.time_us, life.reached_us)
-        self._companions = Companions(self._upkeep.description.daemons, self._daemons, server)
+        self._companions = Companions(description.daemons, self._daemons, server)
         if life.is_cron:
             self._companions.start()
         return rules.begun(life, context.timestamp_us)
@@ -170,13 +196,15 @@ class KeptServer:
         if self._request is not None:
             with ExitStack() as guard, suppress(Suspended):
                 if not self._has_listened:  # What a start writes outside the stores, the next start writes again.
-                    self._await_start(steps)
+                    if not self._await_start(steps):
+                        self.close_client()
+                        return NO_REPLY, steps.finish()
                     guard.enter_context(self._upkeep.service.unreplicated.guarded())
                 return self._serve(steps, self._request, body_bytes_max), steps.finish()
             return None, ending._replace(is_cut=True)
         if wish in _STOPS and not ending.has_exited:
             return self._stop(steps)
-        if not (self._has_listened or ending.has_exited or ending.is_cut) and self._is_listening():
+        if not (self._has_listened or ending.has_exited or ending.is_cut):
             with suppress(Suspended):
                 self._await_start(steps)
             ending = steps.finish()
@@ -202,7 +230,9 @@ class KeptServer:
         self._daemons.kill(SERVER)
         life = life._replace(is_cron=self._had_cron)
         if wish not in _STOPS:
-            return self._daemons.ended(SERVER, life, now_us, failure or "it has exited")
+            if not self._has_listened:
+                self._report_start(f"the server does not start: {failure}")
+            return self._daemons.ended(SERVER, life, now_us, failure)
         life = self._daemons.ended(SERVER, life._replace(is_stopping=True), now_us, failure)
         return rules.held(life, now_us) if wish == RESTART_JOB else life._replace(not_before_us=0)
 
@@ -219,33 +249,58 @@ class KeptServer:
             self._connection.close()
         self._request = self._connection = None
 
-    def _is_listening(self) -> bool:
-        return all(accepts_connections(spec.ready_address) for spec in self._processes if spec.ready_address)
+    def _exit(self) -> str:
+        """Describe the exit of one of the server's processes, if there was one. The others must then stop (J6)."""
+        exits = zip(self._processes, self._daemons.kept(SERVER).statuses, strict=True)
+        texts = (f"process {spec.name} has exited with status {status}" for spec, status in exits if status is not None)
+        return next(texts, "")
 
-    def _await_start(self, steps: Steps) -> None:
-        """Wait until every process listens. A container's web server may listen before the application behind it."""
-        description = self._upkeep.description
+    def _await_start(self, steps: Steps) -> bool:
+        """Wait until every process listens, and request the warm-up pages. Return False if a process exits first."""
         steps.allow(self._start_ms)
         for address in filter(None, (spec.ready_address for spec in self._processes)):
             while not ((is_idle := steps.work()) and accepts_connections(address)):
+                if is_idle and self._exit():
+                    return False
                 if is_idle and not steps.wait():
                     raise RequestFailed(f"it does not listen at {address}")
-        probe = own_request(next(iter(description.warm_up), Request("/")), description)
-        for _ in range(_UPSTREAM_TRIES if description.container else 0):
-            with closing(ClientConnection(description, probe)) as connection:
-                if connection.read_reply(steps, 0).status != HTTPStatus.BAD_GATEWAY:
-                    break
-            steps.pause(_UPSTREAM_PAUSE_US)
+        while self._pages and not self._exit():
+            self._request_next_page(steps)
+        if self._exit():
+            return False
         self._has_listened = True
+        self._report_start(self._warm_up_failure)
+        return True
+
+    def _request_next_page(self, steps: Steps) -> None:
+        """A page that waits for a call is not repeated, since that call may be an effect."""
+        description, server, page = self._upkeep.description, self._daemons.kept(SERVER), self._pages.pop(0)
+        with closing(ClientConnection(description, own_request(page, description))) as connection:
+            status = connection.read_reply(steps, 0).status
+        if self._retries.get(status):
+            self._retries[status] -= 1
+            self._pages.insert(0, page)
+            steps.pause(_RETRY_PAUSE_US)
+            if server.calls and server.may_pause():
+                raise Suspended
+        elif status >= HTTPStatus.INTERNAL_SERVER_ERROR and description.warm_up:
+            self._warm_up_failure = f"the warm-up request for {page.path} returned status {status}"
+
+    def _report_start(self, failure: str) -> None:
+        if failure:
+            _logger.warning("%s", failure)
+        self._upkeep.notices.append(Notice(WARM_UP_FAILED, failure))
 
     @contextmanager
-    def _stepping(self, server: KeptDaemon, execution: Execution, is_guarded: bool) -> Iterator[Steps]:
+    def _stepping(
+        self, server: KeptDaemon, execution: Execution, is_guarded: bool, is_restart: bool
+    ) -> Iterator[Steps]:
         upkeep, context = self._upkeep, execution.ordered
         service, steps = upkeep.service, Steps(server, DiskGuard(upkeep.description))
         steps.allow(upkeep.description.request_timeout_ms if self._has_listened else self._start_ms)
         service.shim.set_run_time(context.timestamp_us)
         with (
-            nullcontext() if self._has_listened else service.starting(),
+            service.starting() if is_restart else nullcontext(),
             server.keeping_sessions(),
             upkeep.exits.open_for(execution, server.calls),
             service.unreplicated.guarded(is_guarded),

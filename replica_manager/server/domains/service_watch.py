@@ -175,9 +175,10 @@ class ServiceWatch:
             claims.failure, claims.failure_s = text, self._clock()
         elif notice.kind == WARM_UP_FAILED:
             claims.warm_up_count += 1
-            claims.warm_up_failure = text
+            earlier, claims.warm_up_failure = claims.warm_up_failure, text
             # The first warm-up of a fresh domain has only the image's initial state, which may be empty.
-            if text and claims.warm_up_count == 2:
+            # A kept server has a further one at each of its starts.
+            if text and (claims.warm_up_count == 2 or (claims.warm_up_count > 2 and text != earlier)):
                 self._record("warm_up_failed", domain=domain, reason=text)
                 if self._on_failed_fill is not None:
                     self._on_failed_fill(f"on {domain}, {text}")

@@ -9,6 +9,7 @@ import time
 import urllib.request
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from urllib.parse import unquote
 
 DATA = Path(os.environ["DATA"])
 SAVED, STARTS = DATA / "notes", DATA / "starts"
@@ -40,10 +41,14 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
         expression, _, data = body.partition(b"\n")
-        reply = repr(eval(expression, globals() | {"time": time, "data": data})).encode()
+        reply = repr(eval(expression, globals() | {"time": time, "data": data, "self": self})).encode()
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(reply), reply))
 
+    def do_GET(self) -> None:
+        self.wfile.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % eval(unquote(self.path[1:])))
 
+
+exec(os.environ.get("AT_START", ""))
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(save()))
 server = socketserver.ThreadingUnixStreamServer(sys.argv[1], Handler)
 server.daemon_threads = True

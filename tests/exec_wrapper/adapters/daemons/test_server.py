@@ -2,14 +2,16 @@
 
 import ast
 import os
+import re
 import sys
 import tempfile
 from dataclasses import replace
+from urllib.parse import quote
 
 import pytest
 
 from exec_wrapper.protocol import outside_messages as m
-from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.description import OutsideRule, Process, Request
 from exec_wrapper.protocol.operator_requests import (
     RESET,
     RESTART,
@@ -17,7 +19,7 @@ from exec_wrapper.protocol.operator_requests import (
     RESUME,
     RUN,
 )
-from exec_wrapper.protocol.wire import DAEMON_LOST
+from exec_wrapper.protocol.wire import DAEMON_LOST, WARM_UP_FAILED
 from exec_wrapper.service_adapter import SequencedUpdate
 from replica_manager.proxy.gateway import core
 from tests.exec_wrapper.adapters.daemons.conftest import HERE, DaemonCell, crashes, order, reply_to
@@ -26,14 +28,15 @@ from tests.exec_wrapper.adapters.outside.replicas import HOST, body
 pytestmark = pytest.mark.slow
 
 
-def begin(cell: DaemonCell, timeout_ms: int = 60_000) -> None:
-    for _ in range(2):
+def begin(cell: DaemonCell, timeout_ms: int = 60_000, codes=("", ""), change=lambda kept: kept) -> None:
+    """Each replica's server runs its one of `codes` at its start."""
+    for code in codes:
         plain = cell.describe()
         command = [sys.executable, "-S", str(HERE / "kept_site.py"), plain.http_address.removeprefix("unix:")]
-        server = replace(plain.processes[0], command=command, stop_signal="SIGTERM")
+        server = replace(plain.processes[0], command=command, stop_signal="SIGTERM", environment={"AT_START": code})
         kept = replace(plain, processes=[server], read_prefixes=[], keeps_server=True, request_timeout_ms=timeout_ms)
         kept = replace(kept, outside=[OutsideRule(f"http://{HOST}/charge", ["POST"], m.EFFECT)])
-        cell.active = [*getattr(cell, "active", ()), cell.start(kept)]
+        cell.active = [*getattr(cell, "active", ()), cell.start(change(kept))]
 
 
 def post(expression: str, data: bytes = b"") -> bytes:
@@ -73,6 +76,81 @@ def test_timers_fire_at_their_times_however_many_requests_come(cell: DaemonCell)
     cell.now_us += 6_000_000
     order(cell, RUN)
     assert began_s + 900 <= float(ask(cell, "SAVED.read_text()")) <= cell.now_us / 1e6
+
+
+def test_timers_that_change_no_store_have_no_update_and_may_differ(cell: DaemonCell) -> None:
+    begin(cell, codes=("", "time.sleep(0.01); [later(delay_s, time.time) for delay_s in range(1, 9)]"))
+    assert order(cell, RUN) == 200
+    for _ in range(10):
+        cell.now_us += 1_000_000
+        assert order(cell, RUN) == 200
+    assert (len(cell.updates), ask(cell, "notes")) == (1, [])
+
+
+def with_process(code: str, position: int = 1, **settings):
+    def change(kept):
+        processes = [*kept.processes]
+        processes.insert(position, Process("helper", [sys.executable, "-S", "-c", code], **settings))
+        return replace(kept, processes=processes)
+
+    return change
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_the_exit_of_any_process_stops_the_others_gracefully(cell: DaemonCell, position: int) -> None:
+    begin(cell, change=with_process("import sys, time; time.sleep(5); sys.exit(3)", position))
+    ask(cell, "notes.append('a')")
+    cell.now_us += 6_000_000
+    assert order(cell, RUN) == 200
+    assert ask(cell, "notes, STARTS.read_text()") == (["a"], "xx")
+    assert ["process helper has exited with status 3" in one for one in crashes(cell)] == [True]
+
+
+@pytest.mark.parametrize("preload", [True, False])
+def test_a_process_can_do_without_the_shim(cell: DaemonCell, preload: bool) -> None:
+    code = "import os, time; os.mkdir(os.environ['DATA'] + '/' + str('LD_PRELOAD' in os.environ)); time.sleep(1e6)"
+    begin(cell, change=with_process(code, preload=preload))
+    assert ask(cell, f"(DATA / '{preload}').exists()")
+
+
+def test_a_request_over_https_goes_to_the_address_for_it(cell: DaemonCell) -> None:
+    code = "later(0, socketserver.ThreadingUnixStreamServer(sys.argv[1] + 's', Handler).serve_forever)"
+    begin(cell, codes=[code] * 2, change=lambda kept: replace(kept, https_address=kept.http_address + "s"))
+    plain = post("self.server is server")
+    assert body(reply_to(cell, plain)) == "True"
+    assert body(reply_to(cell, plain.replace(b"Host:", b"X-Forwarded-Proto: https\r\nHost:"))) == "False"
+
+
+def warm_up_failure(cell: DaemonCell) -> str:
+    return [one.text for one in cell.active[0].take_notices() if one.kind == WARM_UP_FAILED][-1]
+
+
+def warming(*expressions: str):
+    return lambda kept: replace(kept, warm_up=[Request("/" + quote(one)) for one in expressions])
+
+
+def test_each_start_requests_the_warm_up_pages_and_reports_a_failure(cell: DaemonCell) -> None:
+    is_late = "notes.append('a') or (503 if len(notes) < 3 else 200)"
+    begin(cell, change=warming(is_late, "200 if SAVED.exists() else 500"))
+    assert order(cell, RUN) == 200
+    assert warm_up_failure(cell).endswith("500 returned status 500")
+    assert [order(cell, RESTART), order(cell, RUN)] == [200, 200]
+    assert (warm_up_failure(cell), ask(cell, "notes")) == ("", ["a"] * 4)
+
+
+def test_a_warm_up_page_makes_its_call_once(cell: DaemonCell) -> None:
+    begin(cell, change=warming("notes.append(call('a')) or 200"))
+    assert order(cell, RUN) == 200
+    cell.start_gateway()
+    cell.wait(3)
+    assert (ask(cell, "notes"), len(cell.sent), warm_up_failure(cell)) == (["a"], 1, "")
+
+
+@pytest.mark.parametrize("is_client", [True, False])
+def test_a_server_that_exits_before_it_listens_is_reported(cell: DaemonCell, is_client: bool) -> None:
+    begin(cell, codes=["time.sleep(0.01); sys.exit(4)"] * 2)
+    assert b"no-reply" in reply_to(cell, post("1")) if is_client else order(cell, RUN) == 200
+    assert re.fullmatch(r"the server does not start: process \S+ has exited with status 4", warm_up_failure(cell))
 
 
 def test_a_replica_that_has_missed_or_undone_a_request_abstains(cell: DaemonCell) -> None:
