@@ -257,6 +257,12 @@ def derive_sizes(config: Config, report: Report) -> Config:
     return replace(config, limits=limits, updates=updates)
 
 
+_KEPT_HINT = (
+    'write mode = "spare" and remove determinism; or write server = "replaceable" in service.toml and build the image '
+    "again, which declares that the server keeps no data in memory and does no work between requests"
+)
+
+
 def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
     """Return `config`, which was read from `path`, with the generic adapter's defaults if its images use that adapter.
 
@@ -284,7 +290,7 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
     is_fit = config.cell.mode == "spare" and service.determinism == "best-effort"
     if not is_fit and any(manifest.keeps_server is True for manifest in manifests):
         message = 'the image has a kept server, which needs mode = "spare" and determinism = "best-effort"'
-        report.error(("service", "image"), message, 'write these, or build the image with server = "replaceable"')
+        report.error(("service", "image"), message, _KEPT_HINT)
     if not report.is_given(("http", "forwarded_headers")):
         http = replace(http, forwarded_headers=True)
     times = config.timeouts

@@ -242,8 +242,13 @@ class ManagerCore:
 
     def unprepared_switch(self, *, plans_restarts: bool) -> DomainId | None:
         """Note whether the service asks for `RESTART_JOB`, and return the fresh domain that waits for it (Z5)."""
-        recovery = self.parts.recovery
-        recovery.prepares_switches = plans_restarts
+        recovery, settling = self.parts.recovery, self.parts.settling
+        recovery.prepares_switches = plans_restarts or self.keeps_server
+        if settling and self.keeps_server:  # It needs no job, but all domains must have it (J3).
+            recovery.awaits_restart = settling.presence.is_restart_due()
+            if not settling.presence.lacking():
+                recovery.prepared = recovery.unprepared
+            return None
         return None if recovery.unprepared == recovery.prepared else recovery.unprepared
 
     def keep_server(self, *, is_kept: bool) -> None:
@@ -251,6 +256,7 @@ class ManagerCore:
         if self.parts.settling is None:
             return
         self.parts.faults.keeps_server = self.parts.need.keeps_server = self.parts.settling.presence.is_kept = is_kept
+        self.parts.roll_out.keeps_server = is_kept
         for feed in self.parts.feeds.values():
             feed.remembers_from = (feed.remembers_from or max(self.cell.sequence + 1, feed.cursor)) if is_kept else 0
 
@@ -259,9 +265,16 @@ class ManagerCore:
         """Whether the service has a kept server."""
         return self.parts.faults.keeps_server
 
+    @property
+    def is_restarting_server(self) -> bool:
+        """Whether a local domain is stopping or starting the kept server, and has not used up its time for that."""
+        return self.keeps_server and bool(self.parts.watch.starting)
+
     def without_server(self) -> list[DomainId]:
-        """Return the domains that are not known to have the kept server, if there is one."""
-        return self.parts.settling.presence.lacking() if self.parts.settling and self.keeps_server else []
+        """Return the domains that are not known to have the kept server, or are still starting it."""
+        if not (self.parts.settling and self.keeps_server):
+            return []
+        return sorted({*self.parts.settling.presence.lacking(), *self.parts.watch.start_claims()})
 
     def take_absent(self, now_ms: int) -> list[DomainId]:
         """Return the domains that lack the kept server, if it must be restarted for them now (J3)."""

@@ -26,6 +26,7 @@ Never: guesses the meaning of a newer version.
 | 7 | unreleased | the entries with tags from 120 on |
 | 7 | unreleased | the entry `VersionForced`, which only a cell below version 6 gets |
 | 7 | unreleased | a recovery is incomplete without a server that is out of the cell |
+| 7 | unreleased | a roll-out can rely on a second active domain instead of a passive replica |
 
 Version 7 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -103,5 +104,7 @@ CHECKED_REQUESTS_SINCE = 6
 ABSENT_FROM_RECOVERY_SINCE = 7
 """The first protocol version in which a recovery counts a server that is out of the cell as skipped."""
 
+ACTIVE_FALLBACK_SINCE = 7
+"""The first protocol version in which a roll-out goes on while all domains of a server are active."""
 FIRST_VERSION_OF_SETTLEMENT = 3
 """The first protocol version that has best-effort determinism."""

@@ -152,6 +152,7 @@ class HealthMonitor:
             held_request=0 if held is None else held.sequence,
             undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,
             is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self.unanswered_ms,
+            is_restarting_server=core.is_restarting_server,
             slow_request=self._slow.condition(core.running(), min(self.slow_request_ms, self.unanswered_ms)),
             is_intake_full=status.is_intake_full,
             is_intake_paused=is_paused,

@@ -22,7 +22,7 @@ def require_equal_votes(catalog: Catalog, running: Collection[str], wanted: Coll
             for other in known:
                 if other.image_id in running:
                     _require_same_file_server(image, other)
-                    _require_no_kept_server(image, other)
+                    _require_same_kind_of_server(image, other)
                     _require_no_smaller_disk(image, other)
                     _require_same_times(image, other)
 
@@ -38,9 +38,9 @@ def _require_same_file_server(image: Image, former: Image) -> None:
             raise ImageRefused(f"{image.image_id} cannot vote beside {former.image_id}: they differ in {key}.", hint)
 
 
-def _require_no_kept_server(image: Image, former: Image) -> None:
-    if True in (image.manifest.keeps_server, former.manifest.keeps_server):
-        message = f"{image.image_id} cannot vote beside {former.image_id}, because of a kept server."
+def _require_same_kind_of_server(image: Image, former: Image) -> None:
+    if (image.manifest.keeps_server is True) != (former.manifest.keeps_server is True):
+        message = f"{image.image_id} cannot vote beside {former.image_id}: only one of them has a kept server."
         raise ImageRefused(message, "Run `spare service upgrade` instead, which changes all replicas at once.")
 
 

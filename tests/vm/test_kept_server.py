@@ -1,6 +1,7 @@
 """A kept server in Node.js, in a cell of child processes. A plain list is the record of what it must remember."""
 
 import json
+import shutil
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,7 @@ from replica_manager.services.rehearsal.runner import Rehearsal
 from replica_manager.services.site import open_site
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import ProbeCell
-from tests.vm.vm_cell import new_cell_file, write_cell
+from tests.vm.vm_cell import new_cell_file, run_spare, write_cell
 from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.long]
@@ -71,7 +72,7 @@ class KeptCell(ProbeCell):
 
 @pytest.fixture(scope="module")
 def shared(directory: Path, catalog: Catalog) -> Iterator[KeptCell]:
-    image, recovery = open_site(SITE, catalog).build(catalog), {"dissent_interval_s": 1}
+    image, recovery = open_site(SITE, catalog).build(catalog), {"dissent_interval_s": 1, "proving_votes": 10}
     sections = {"drills": {"enabled": True}, "recovery": recovery, "limits": {"request_bytes_max": 16 << 20}}
     with KeptCell(write_cell(new_cell_file(directory), image, "subprocess", **sections)).running() as cell:
         cell.notes = []
@@ -161,6 +162,44 @@ def test_an_exit_and_a_power_cut_are_crashes(cell: KeptCell) -> None:
     assert cell.get("/notes") == cell.notes
     assert cell.get("/start") > start + 1
     until(lambda: "too few replicas" in "".join(cell.crashes()))
+
+
+def roll_out(cell: KeptCell, catalog: Catalog, directory: Path, old: str, new: str) -> str:
+    """Roll out an image whose server has `new` in place of `old`. Return the outcome."""
+    script = shutil.copytree(SITE, directory / "kept") / "site/server.js"
+    assert old in script.read_text()
+    script.write_text(script.read_text().replace(old, new))
+    image = open_site(directory / "kept", catalog).build(catalog).image_id
+    with cell.adding():
+        result = cell.spare("image", "roll", "--image", image, "--yes", "-o", "json", codes=(0, 1))
+    cell.require_nothing_lost()
+    return json.loads(result)["outcome"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("notes.push(text)", "-notes.push(text)"), ('  write("notes", notes);', '  write("notes", []);')],
+    ids=["wrong reply", "wrong stop"],
+)
+def test_a_bad_image_is_rolled_back_and_costs_no_note(cell: KeptCell, catalog: Catalog, tmp_path: Path, old, new):
+    assert roll_out(cell, catalog, tmp_path, old, new) == "rolled back"
+
+
+def test_a_roll_out_costs_no_note(cell: KeptCell, catalog: Catalog, tmp_path: Path) -> None:
+    page = 'const os = require("os");\nconst pages = {\n  system: () => os.type(),'
+    assert roll_out(cell, catalog, tmp_path, "const pages = {", page) == "complete"
+    assert (cell.get("/system"), cell.events("request_disputed")) == ("Linux", [])
+
+
+def test_a_deployment_fails_if_a_warm_up_page_does(directory: Path, catalog: Catalog, tmp_path: Path) -> None:
+    file = shutil.copytree(SITE, tmp_path / "kept") / "service.toml"
+    file.write_text('warm_up = ["/broken"]\n' + file.read_text())
+    cell = KeptCell(write_cell(new_cell_file(directory), open_site(file.parent, catalog).build(catalog), "subprocess"))
+    try:
+        result = run_spare(cell, "deploy", "--yes", codes=(1,))
+    finally:
+        cell.down()
+    assert "/broken returned status 500" in result.stderr
 
 
 def test_the_rehearsal_compares_replicas_across_restarts(catalog: Catalog) -> None:

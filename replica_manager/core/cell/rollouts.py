@@ -17,6 +17,7 @@ image, and ends when the server's domains run both.
 Source: SPARE §4.5.4; docs/internals/rules.md, M5: one unproven image at a time.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -244,11 +245,14 @@ def plan_roll_out(
     f_prime: int,
     *,
     awaits_coming: bool = True,
+    relies_on_active: bool = True,
 ) -> RollPlan:
     """Return what a roll-out needs next, given the current domains. No recovery may be in progress.
 
     `awaits_coming`: whether to wait for a starting domain that booted the wrong image, in order to replace it later. At
     protocol version 1 the roll-out ends instead, and that domain keeps its image.
+
+    `relies_on_active`: whether a second active domain does instead of a passive replica, as with a kept server (J9).
     """
     joining = ""
     present = [record for record in records if record.role in (Role.ACTIVE, Role.PASSIVE)]
@@ -264,7 +268,7 @@ def plan_roll_out(
         if place is not None:
             if roll_out.needs_proof(server) and f_prime < 1:
                 return Waiting(WAITS_FOR_SERVER)
-            objection = _missing_passive(present, live_servers)
+            objection = _missing_passive(present, live_servers, relies_on_active=relies_on_active)
             return Waiting(objection) if objection else RollStep(server, place, _next_image(roll_out, server, own))
         if roll_out.needs_proof(server):
             return Waiting(WAITS_FOR_ACTIVE.format(server=server))
@@ -299,11 +303,14 @@ def _next_image(roll_out: RollOut, server: int, own: Sequence[DomainRecord]) -> 
     return min(images_in(roll_out.wanted(server)), key=[record.image for record in own].count)
 
 
-def _missing_passive(present: Sequence[DomainRecord], live_servers: Sequence[int]) -> str:
+def _missing_passive(present: Sequence[DomainRecord], live_servers: Sequence[int], *, relies_on_active: bool) -> str:
     """Return why a step must wait for a repair, or an empty string.
 
-    Every server needs a passive replica that can replace a faulty domain.
+    Every server needs a further replica that can replace a faulty domain.
     """
     covered = {record.server for record in present if record.is_clean_passive}
+    if relies_on_active:
+        sound = Counter(record.server for record in present if not record.suspicion)
+        covered.update(server for server, count in sound.items() if count > 1)
     lacking = sorted(set(live_servers) - covered)
     return WAITS_FOR_PASSIVE.format(server=lacking[0]) if lacking else ""

@@ -93,6 +93,8 @@ class DomainWatch:
         self._feeds = feeds
         self._waiting: dict[DomainId, _Waiting] = {}
         self._suspected: set[DomainId] = set()
+        self.starting: set[DomainId] = set()
+        """The domains whose requests were waiting for the start of the application at the last look."""
         self._looked_ms = 0
 
     def on_timer(self, now_ms: int, stall_limit_ms: int, output: CoreOutput) -> list[tuple[DomainId, str]]:
@@ -101,8 +103,9 @@ class DomainWatch:
         was_paused = self._looked_ms > 0 and now_ms - self._looked_ms > stall_limit_ms // 2
         self._looked_ms = now_ms
         stopped = []
+        self.starting = {feed.domain for feed in self._feeds.values() if self._is_starting(feed, now_ms)}
         for feed in self._feeds.values():
-            is_excused = self._is_starting(feed, now_ms) or was_paused
+            is_excused = feed.domain in self.starting or was_paused
             waited_ms = self._waited_ms(feed, now_ms, is_excused)
             if feed.role is Role.STARTING:
                 # Suspecting it would boot another domain and slow it down further. Stop it after the long timeout.
@@ -124,6 +127,10 @@ class DomainWatch:
     def on_starting(self, domain: str, is_starting: bool) -> None:
         """Record a domain's claim that it is starting its application, or has finished that."""
         self._waiting.setdefault(DomainId(domain), _Waiting()).is_starting = is_starting
+
+    def start_claims(self) -> set[DomainId]:
+        """Return the domains that claim to be starting their application."""
+        return {domain for domain, waiting in self._waiting.items() if waiting.is_starting}
 
     def _is_starting(self, feed: Feed, now_ms: int) -> bool:
         """Whether a request or a read waits for the start of the domain's application (M7).

@@ -52,6 +52,8 @@ class Facts:
     """The oldest open request, if the votes on it differ; 0: none."""
     is_stalled: bool = False
     """Whether requests have waited, or the intake has been full, for `unanswered_ms` without any reply."""
+    is_restarting_server: bool = False
+    """Whether a kept server is stopping or starting, which may take longer than that."""
     slow_request: Condition | None = None
     """The judgement of `SlowRequestWatch`."""
     is_intake_full: bool = False
@@ -86,6 +88,8 @@ def judge(facts: Facts) -> Health:
     if facts.is_starting and not facts.has_left:
         return Health("starting", 0, gaps + warnings)
     stops = tuple(Condition(Effect.NOT_SERVING, *stop) for stop in _stops(facts, network))
+    if facts.is_restarting_server and {stop.kind for stop in stops} == {Kind.REQUESTS_STALLED}:
+        return Health("starting", 0, gaps + warnings)
     if stops:
         return Health("not_serving", 0, stops + gaps + warnings)
     tolerated = min(_tolerated_by_agreement(facts, network), _tolerated_by_domains(facts, network))

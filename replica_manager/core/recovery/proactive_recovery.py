@@ -88,6 +88,8 @@ class ProactiveRecovery:
         self.unprepared: DomainId | None = None
         """The fresh domain whose `Switch` waits for that job. The shell orders it, and then sets `prepared`."""
         self.prepared: DomainId | None = None
+        self.awaits_restart = False
+        """Whether a kept server must first be restarted for a domain that lacks it, however long that takes (J3)."""
         self._unprepared_ms = 0
         self.last: dict[str, object] | None = None
         """The result of the latest recovery; None if none has ended since this process started."""
@@ -229,7 +231,7 @@ class ProactiveRecovery:
         if self.prepares_switches and self.prepared != renewal.fresh:
             if self.unprepared != renewal.fresh:
                 self.unprepared, self._unprepared_ms = DomainId(renewal.fresh), now_ms
-            if now_ms - self._unprepared_ms < PREPARE_MS_MAX:
+            if self.awaits_restart or now_ms - self._unprepared_ms < PREPARE_MS_MAX:
                 return
             self.prepared = self.unprepared
         if self._may_order(("switch", renewal.fresh, self._cell.roles_changed_at), now_ms):

@@ -46,8 +46,10 @@ from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.named_events import NamedEvent
 from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.presence import is_managers_run
 from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.protocol.image_sets import image_set
+from replica_manager.protocol.reasons import DISSENT, DOMAIN_SUSPECTED
 from replica_manager.protocol.roles import Role
 
 ORDER_AGAIN_MS = 2_000
@@ -70,13 +72,14 @@ class Proof:
     def count(self, requests: RequestLog, through: int) -> None:
         """Count new votes up to `through`. A request that the domain applied as an update has no vote from it.
 
-        A gateway's messages do not count. Its polls alone would prove an image whose service cannot answer a request.
+        A gateway's messages and the managers' runs do not count. They alone would prove an image whose service cannot
+        answer a request.
         """
         for record in requests.records(self._next):
             if record.sequence > through:
                 break
             if record.stable_digest is not None and record.votes.get(self.domain) == record.stable_digest:
-                self.votes += not record.is_from_gateway
+                self.votes += not (record.is_from_gateway or is_managers_run(record))
         self._next = max(self._next, through + 1)
 
 
@@ -111,6 +114,8 @@ class RollOutDriver:
         self._has_second_image = has_second_image
         self._ordered: dict[str, tuple[object, int]] = {}
         self._dissenters = dissenters
+        self.keeps_server = False
+        """Whether the service has a kept server."""
         self.proof: Proof | None = None
         """The vote count of the local domain that is proving a new image; None if there is none."""
         self.asked: dict[int, int | str | None] = {}
@@ -166,9 +171,21 @@ class RollOutDriver:
         self._count_votes(current)
         if current is None:
             return
+        if self.keeps_server and not current.halted and (outvoted := self._outvoted_on_new_image(current)):
+            reason = DOMAIN_SUSPECTED.format(domain=outvoted, reason=DISSENT)
+            self._maybe_order("halt", current.number, HaltRollOut(current.number, reason), now_ms, output)
+            return
         if self._server == min(self._cell.live_servers, default=-1):
             self._maybe_order_step(current, now_ms, output)
         self._maybe_prove(current, now_ms, output)
+
+    def _outvoted_on_new_image(self, current: RollOut) -> str:
+        """A kept server's stop is not part of the proof, so a later dissent counts against the image too (J9)."""
+        for record in (*self._cell.domains_in(Role.ACTIVE), *self._cell.domains_in(Role.PASSIVE)):
+            is_outvoted = record.domain in self._dissenters or record.suspicion == DISSENT
+            if is_outvoted and record.image in current.new_images(record.server):
+                return record.domain
+        return ""
 
     def _maybe_settle(self, now_ms: int, output: CoreOutput) -> None:
         """In a new cell, report this server's images with `SettleImage`, once all its domains have reported."""
@@ -224,7 +241,7 @@ class RollOutDriver:
         self,
         what: str,
         subject: object,
-        entry: SettleImage | RecoveryBegun | ProveImage,
+        entry: SettleImage | RecoveryBegun | ProveImage | HaltRollOut,
         now_ms: int,
         output: CoreOutput,
     ) -> None:

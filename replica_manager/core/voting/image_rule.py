@@ -31,15 +31,24 @@ class ImageVote:
     involved. The *supporters* of a result are the domains that have voted for it.
     """
 
-    def __init__(self, cell: CellState, votes: Mapping[DomainId, bytes], *, is_snapshot: bool = False) -> None:
-        """`votes` includes those that no longer count."""
+    def __init__(
+        self,
+        cell: CellState,
+        votes: Mapping[DomainId, bytes],
+        *,
+        is_snapshot: bool = False,
+        abstainers: Collection[DomainId] = (),
+        keeps_server: bool = False,
+    ) -> None:
+        """`votes` includes those that no longer count. `abstainers` lack the kept server, and will not vote (J2)."""
         self._cell = cell
         self._votes = votes
         self._is_snapshot = is_snapshot
+        self._keeps_server = keeps_server
         self._records: list[DomainRecord] = []
         if has_image_rule(cell):
             voters = [cell.domains[domain] for domain in votes if domain in cell.domains]
-            silent = [record for record in copies(cell) if record.domain not in votes]
+            silent = [record for record in copies(cell) if record.domain not in (*votes, *abstainers)]
             self._records = [record for record in voters + silent if record.image and is_heard(record)]
         self._origins = origins_of(self._records)
         self.is_mixed = len(set(self._origins.values())) > 1
@@ -118,11 +127,16 @@ class ImageVote:
 
         An image that a roll-out introduces is tested against the established ones (M5). It has no say while it runs on
         at most `f` domains, so that a bad build costs no client its reply.
+
+        A tie would cost a kept server its memory. So the established images decide while they have `T` domains, and
+        have no say after that (J9).
         """
         own = {self._origins.get(domain) for domain in supporters}
         established = self._cell.roll_outs.established
         on_trial = [record for record in self._records if record.image not in established]
         ignored = on_trial if sum(record.role is not Role.RETIRED for record in on_trial) <= self._cell.f else []
+        if self._keeps_server and self._cell.roll_outs.ends_with_one_image:
+            ignored = on_trial if len(self._records) - len(on_trial) >= self._cell.threshold else self._records
         return [record for record in self._records if self._origins[record.domain] not in own and record not in ignored]
 
     def _is_awaited(self, record: DomainRecord, others: list[DomainRecord], *, is_contradicted: bool) -> bool:

@@ -17,6 +17,11 @@ ABSENT_MS: Final = 1_500
 _RUN: Final = OperatorRequest(JOB, SERVER).encode().partition(b"\n")[0]
 
 
+def is_managers_run(record: RequestRecord) -> bool:
+    """Return whether a request is the job `SERVER`."""
+    return (record.payload or record.head)[: len(_RUN)] == _RUN
+
+
 class Presence:
     """One server's view of all domains."""
 
@@ -33,7 +38,7 @@ class Presence:
         if digest == ABSTAINED:
             self._present.discard(domain)
             self._abstentions[domain] = (self._abstentions.get(domain, (now_ms, 0))[0], now_ms)
-        elif (record.payload or record.head)[: len(_RUN)] == _RUN:
+        elif is_managers_run(record):
             self._present.add(domain)
             self._abstentions.pop(domain, None)
 
@@ -50,8 +55,15 @@ class Presence:
             wanted += [record.domain for record in cell.domains_in(Role.PASSIVE)]
         return sorted(domain for domain in wanted if domain not in self._present)
 
+    def is_restart_due(self) -> bool:
+        """Return whether an active, unsuspected domain lacks the server, and will thus get a restart."""
+        return not self._trusted().isdisjoint(self.lacking())
+
+    def _trusted(self) -> set[DomainId]:
+        return {record.domain for record in self._cell.domains_in(Role.ACTIVE) if not record.suspicion}
+
     def absent(self) -> list[DomainId]:
         """Return the active, unsuspected domains that have abstained for a while."""
-        trusted = {record.domain for record in self._cell.domains_in(Role.ACTIVE) if not record.suspicion}
+        trusted = self._trusted()
         self._abstentions = {domain: times for domain, times in self._abstentions.items() if domain in trusted}
         return sorted(domain for domain, times in self._abstentions.items() if times[1] - times[0] >= ABSENT_MS)

@@ -277,8 +277,9 @@ class SettlingVoter(Voter):
         cast = {domain: vote for domain, vote in record.votes.items() if vote != ABSTAINED}
         usable = [domain for domain, vote in counted.items() if domain in cast and (may_write or not is_write(vote))]
         updates = {domain: DISPUTED_REPLY + update_of(vote) for domain, vote in cast.items()}
+        abstainers = record.votes.keys() - cast.keys()
         for votes in (cast, updates):
-            images = ImageVote(self._cell, votes)
+            images = ImageVote(self._cell, votes, abstainers=abstainers, keeps_server=self.presence.is_kept)
             waits: list[VoteOutcome] = []
             for digest in sorted({votes[domain] for domain in usable}):
                 supporters = [domain for domain in usable if votes[domain] == digest]

@@ -176,14 +176,10 @@ class ServiceRequests:
         core, plans_restarts = self._server.core, self._server.service_watch.plans_restarts(self._server.active_domains)
         if (fresh := core.unprepared_switch(plans_restarts=plans_restarts)) is None:
             return
-        if core.keeps_server:
-            if not core.without_server():  # J3
+        with contextlib.suppress(RequestRefused, TimeoutError):  # The next call retries.
+            reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, RESTART_JOB)), JOB_TIMEOUT_S)
+            if reply.status != HTTPStatus.ACCEPTED:
                 core.on_switch_prepared(fresh)
-        else:
-            with contextlib.suppress(RequestRefused, TimeoutError):  # The next call retries.
-                reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, RESTART_JOB)), JOB_TIMEOUT_S)
-                if reply.status != HTTPStatus.ACCEPTED:
-                    core.on_switch_prepared(fresh)
 
     async def tick(self) -> None:
         """Run the periodic jobs that have become due since the last call, one at a time."""

@@ -25,9 +25,10 @@ def test_it_needs_the_default_mode_and_best_effort(tmp_path: Path, cell: str, se
         load(file)
 
 
-def test_it_is_neither_rolled_out_nor_replaced_by_a_roll_out(tmp_path: Path) -> None:
+def test_a_roll_out_cannot_change_the_kind_of_server(tmp_path: Path) -> None:
     catalog = Catalog(tmp_path)
     kept, other = put_image(catalog, "kept", keeps_server=True), put_image(catalog, "other")
     for running, wanted in ((kept, other), (other, kept)):
         with pytest.raises(ImageRefused, match="kept server"):
             require_equal_votes(catalog, [running.image_id], [wanted.image_id])
+    require_equal_votes(catalog, [kept.image_id], [put_image(catalog, "newer", keeps_server=True).image_id])

@@ -47,12 +47,20 @@ from replica_manager.protocol.reasons import (
     UNPROVEN,
 )
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import ACTIVE_FALLBACK_SINCE
 
 
 def plan_of(cell: CellState, roll_out: RollOut) -> RollPlan:
     """Return what a roll-out needs next. No recovery may be in progress."""
     records = tuple(cell.domains.values())
-    return plan_roll_out(roll_out, records, cell.live_servers, cell.f_prime, awaits_coming=cell.version > 1)
+    return plan_roll_out(
+        roll_out,
+        records,
+        cell.live_servers,
+        cell.f_prime,
+        awaits_coming=cell.version > 1,
+        relies_on_active=cell.version >= ACTIVE_FALLBACK_SINCE,
+    )
 
 
 def apply_settled(cell: CellState, entry: SettleImage) -> tuple[Effect, ...]:

@@ -36,6 +36,8 @@ OLD, HALF, NEW = "active:old passive:old", "active:new passive:old", "active:new
         (roll_out((0,)), (OLD, OLD), RollStep(0, Role.ACTIVE, "new")),
         (roll_out((0,)), (NEW, OLD), RollStep(1, Role.ACTIVE, "new")),
         (roll_out((0, 1)), (NEW + " retired:old", NEW), Done()),
+        (roll_out(), ("active:old active:old",) * 2, RollStep(0, Role.ACTIVE, "new")),
+        (roll_out((0,)), ("active:new active:old", OLD), RollStep(0, Role.ACTIVE, "new")),
         (roll_out(), (OLD, "active:old"), Waiting(WAITS_FOR_PASSIVE.format(server=1))),
         (roll_out(), ("active:old", "active:old"), Waiting(WAITS_FOR_PASSIVE.format(server=0))),
     ],

@@ -46,6 +46,7 @@ http
   .createServer(async (request, reply) => {
     const [, page, argument] = request.url.split("/");
     const body = Buffer.concat(await request.reduce((parts, part) => [...parts, part], []));
+    if (page === "broken") reply.statusCode = 500;
     reply.end(JSON.stringify((await pages[page]?.(argument, body)) ?? null));
   })
   .listen(process.env.PORT);
