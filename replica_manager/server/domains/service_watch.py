@@ -178,7 +178,7 @@ class ServiceWatch:
             earlier, claims.warm_up_failure = claims.warm_up_failure, text
             # The first warm-up of a fresh domain has only the image's initial state, which may be empty.
             # A kept server has a further one at each of its starts.
-            if text and (claims.warm_up_count == 2 or (claims.warm_up_count > 2 and text != earlier)):
+            if text and (claims.warm_up_count == 2 or (claims.warm_up_count > 2 and not earlier)):
                 self._record("warm_up_failed", domain=domain, reason=text)
                 if self._on_failed_fill is not None:
                     self._on_failed_fill(f"on {domain}, {text}")

@@ -111,6 +111,8 @@ TABLE = {
     "held": (cell(held_request=7, is_stalled=True), "not_serving", 0, "request_held"),
     "slow": (cell(slow_request=Condition(Effect.DEGRADED, Kind.REQUEST_SLOW, "slow")), "degraded", 1, "request_slow"),
     "stalled": (cell(is_stalled=True), "not_serving", 0, "requests_stalled"),
+    "a kept server's slow start": (cell(is_stalled=True, is_restarting_server=True), "starting", 0, ""),
+    "that, and a held request": (cell(held_request=7, is_restarting_server=True), "not_serving", 0, "request_held"),
     "full": (cell(is_stalled=True, is_intake_full=True), "not_serving", 0, "intake_full"),
     "paused": (cell(is_intake_paused=True), "not_serving", 0, "intake_paused"),
     "stopping": (cell(is_stopping=True, maintenance=frozenset((S0,))), "not_serving", 0, "stopping maintenance"),

@@ -5,6 +5,7 @@ Whole cells in `tests/scenarios/test_roll_outs.py` show that it ends well.
 
 import pytest
 
+from exec_wrapper.protocol.operator_requests import JOB, RUN, SERVER, OperatorRequest
 from exec_wrapper.protocol.wire import GATEWAY_PREFIX
 from replica_manager.core.cell.effects import (
     ImageProved,
@@ -70,8 +71,9 @@ def test_votes_that_became_stable_are_counted_once_each() -> None:
     assert proof.votes == 4
 
 
-def test_the_polls_of_a_gateway_prove_no_image() -> None:
-    requests, proof = log_of((RIGHT, RIGHT), payload=GATEWAY_PREFIX + b"list"), Proof(A0, 1)
+@pytest.mark.parametrize("payload", [GATEWAY_PREFIX + b"list", OperatorRequest(JOB, SERVER, [RUN]).encode()])
+def test_the_polls_of_a_gateway_and_the_runs_of_the_managers_prove_no_image(payload: bytes) -> None:
+    requests, proof = log_of((RIGHT, RIGHT), payload=payload), Proof(A0, 1)
     requests.forget_values_through(1)
     proof.count(requests, 1)
     assert proof.votes == 0

@@ -48,6 +48,13 @@ def test_a_warm_up_that_fails_with_the_loaded_state_halts_a_roll_out_once() -> N
     assert (watched.halts, watched.events) == (["on s0.g2, it failed?"], [("warm_up_failed", "it failed?")])
 
 
+def test_a_later_start_of_a_kept_server_halts_a_roll_out_too() -> None:
+    watched = Watched()
+    for text in ("", "", "it failed", "it failed"):
+        watched.second(Notice(WARM_UP_FAILED, text))
+    assert (watched.halts, watched.events) == (["on s0.g2, it failed"], [("warm_up_failed", "it failed")])
+
+
 def test_failing_requests_degrade_the_health_until_they_stop() -> None:
     watched = Watched()
     for end in (lambda: watched.first(Notice(REQUESTS_FAILING, "")), lambda: setattr(watched, "now_s", MEMORY_S)):
