@@ -73,6 +73,8 @@ class Guestbook(Site):
     def __init__(self, bed: Bed, directory: Path, mode: str = "spare", driver: str = "subprocess") -> None:
         super().__init__(bed, directory, mode, images=data_directory().absolute() / "images", driver=driver)
         self.init("key-value")
+        if mode != "spare":
+            self.description = f'server = "replaceable"\n{self.description}'
         with self.editing() as document:
             add_framed_addresses(document)
             document["gateway"] = {"enabled": False}

@@ -1,4 +1,4 @@
-"""A cell that is made from a compose file as the manual describes, with no edit to the service's description."""
+"""A cell that is made from a compose file as the manual describes."""
 
 import json
 import shutil
@@ -15,6 +15,7 @@ from replica_manager.deploy.machine.cell import config_text, spare_command
 from replica_manager.deploy.machine.loopback_ports import free_port
 from tests.containers.local_images import registry
 from tests.vm.probe_cell import ProbeCell
+from tests.vm.site_cell import REPLACEABLE
 from tests.vm.vm_cell import STALL_START_MS, cell_name
 
 PASSWORD = "not-the-default-4711"
@@ -29,12 +30,14 @@ def compose_cell(
     driver: str = "lxc",
     mode: str = "spare",
     prepare: Callable[[Path], None] = lambda _site: None,
+    is_kept: bool = True,
 ) -> Iterator[ProbeCell]:
-    """Only the cell file is edited, for a busy machine with other cells.
+    """The cell file is edited for a busy machine with other cells.
 
     Args:
         services: those without an image get `image`, and a volume at /data.
         prepare: does what the operator does before the build, such as a rehearsal.
+        is_kept: if false, the server is declared replaceable. The description has no other edit.
     """
     directory = site.parent
     (site / "var").mkdir(parents=True)
@@ -52,6 +55,8 @@ def compose_cell(
         document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         document["drills"] = {"enabled": mode == "spare"}
         (site / "spare.toml").write_text(config_text(document))
+        if not is_kept:
+            (site / "service.toml").write_text(REPLACEABLE + (site / "service.toml").read_text())
         prepare(site)
         spare(site, "image", "build", ".")
     try:

@@ -1,6 +1,6 @@
 """Measures what an idle worker of BullMQ costs in a cell of containers: `python -m tests.vm.daemon_cost`, as root.
 
-The baseline is the same cell with its gateway paused, so that nothing orders a run.
+The server is replaceable. The baseline is the same cell with its gateway paused, so that nothing orders a run.
 """
 
 import http.client
@@ -61,7 +61,7 @@ def main() -> None:
     catalog = Catalog(PROJECT_ROOT / "var" / "images")
     with TemporaryDirectory(dir=PROJECT_ROOT / "var") as work:
         Path(work).chmod(0o755)
-        with running("bullmq", Path(work), catalog, "lxc", "spare") as cell:
+        with running("bullmq", Path(work), catalog, "lxc", "spare", is_kept=False) as cell:
             (gateway,) = (one.identity.pid for one in cell.records() if one.kind == "proxy")
 
             def without_runs(measure):

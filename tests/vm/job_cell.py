@@ -51,7 +51,9 @@ def write_application(name: str, directory: Path) -> Path:
     return write_image(directory / "app.tar", base, {"app": app}, WorkingDir="/app", Cmd=["false"])
 
 
-def running(name: str, directory: Path, catalog: Catalog, driver: str, mode: str) -> AbstractContextManager[ProbeCell]:
+def running(
+    name: str, directory: Path, catalog: Catalog, driver: str, mode: str, is_kept: bool
+) -> AbstractContextManager[ProbeCell]:
     library, shared = LIBRARIES[name], {}
     if library.stores is POSTGRESQL:
         shared["environment"] = {"DJANGO_SETTINGS_MODULE": "django_settings", "DB_PASSWORD": "a-secret"}
@@ -59,8 +61,8 @@ def running(name: str, directory: Path, catalog: Catalog, driver: str, mode: str
         "web": shared | {"command": library.server, "ports": ["8080:8000"]},
         "worker": shared | {"command": library.worker},
     }
-    image = write_application(name, directory)
-    return compose_cell(directory / f"jobs-{name}", catalog, image, services | library.stores, driver, mode)
+    image, site = write_application(name, directory), directory / f"jobs-{name}"
+    return compose_cell(site, catalog, image, services | library.stores, driver, mode, is_kept=is_kept)
 
 
 class Client:

@@ -13,6 +13,9 @@ from replica_manager.services.site import Site
 from tests.vm.probe_cell import ProbeCell
 from tests.vm.vm_cell import new_cell_file, require_equal_states, write_cell
 
+REPLACEABLE = 'server = "replaceable"\n'
+"""The first line of a description whose server is not to be kept."""
+
 
 def site_cell(directory: Path, catalog: Catalog, site: Site, mode: str = "spare") -> AbstractContextManager[ProbeCell]:
     if mode == "spare":

@@ -28,6 +28,7 @@ from tests.vm.browser import SCREENSHOTS, open_page
 from tests.vm.compose_cell import PASSWORD, spare
 from tests.vm.disturbances import survive_disturbances
 from tests.vm.probe_cell import ProbeCell
+from tests.vm.site_cell import REPLACEABLE
 from tests.vm.vm_cell import STALL_START_MS, cell_name, require_equal_states
 from tests.waiting import BOOT_TIMEOUT_S, until
 
@@ -90,7 +91,7 @@ class Shop:
         document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         document["drills"] = {"enabled": mode == "spare"}
         (self.directory / "spare.toml").write_text(config_text(document))
-        self.build("1", EMULATED if driver == "libvirt" else "")
+        self.build("1", EMULATED * (driver == "libvirt") + REPLACEABLE * (mode != "spare"))
         return ProbeCell(self.directory / "spare.toml").running()
 
     def build(self, tag: str, settings: str = "") -> None:

@@ -14,6 +14,7 @@ from tests.containers.local_images import PYTHON, TOOLS, base_layer, directory, 
 from tests.exec_wrapper.stores.files.replication import kept_connection
 from tests.images.conftest import BUILDER
 from tests.vm.operated_site import Site, new_site
+from tests.vm.site_cell import REPLACEABLE
 
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.needs(*BUILDER, *TOOLS), pytest.mark.timeout(1800)]
 
@@ -67,7 +68,7 @@ elif sys.argv[1:] == ["command"]:
 """
 
 
-def build(site: Site, catalog: Catalog, tag: str) -> Image:
+def build(site: Site, catalog: Catalog, tag: str, settings: str) -> Image:
     files = {"app": directory(1000), "data": directory() | {"mode": 0o777}, "app/site_code.py": CODE, "entry": ENTRY}
     write_image(
         site.directory / f"{tag}.tar",
@@ -81,7 +82,7 @@ def build(site: Site, catalog: Catalog, tag: str) -> Image:
         ExposedPorts={"8000/tcp": {}},
         Volumes={"/data": {}},
     )
-    (site.directory / "service.toml").write_text(DESCRIPTION.replace("TAG", tag))
+    (site.directory / "service.toml").write_text(settings + DESCRIPTION.replace("TAG", tag))
     return open_site(site.directory, catalog).build(catalog)
 
 
@@ -91,10 +92,15 @@ def ask(site: Site, method: str) -> str:
         return connection.getresponse().read().decode()
 
 
+@pytest.fixture(scope="module", params=["", REPLACEABLE], ids=["kept", "replaceable"])
+def settings(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def site(catalog: Catalog) -> Iterator[Site]:
+def site(catalog: Catalog, settings: str) -> Iterator[Site]:
     with new_site() as site:
-        site.use(build(site, catalog, "1"))
+        site.use(build(site, catalog, "1", settings))
         yield site
 
 
@@ -111,7 +117,7 @@ def test_a_volume_is_not_reported_as_outside_the_stores(site: Site) -> None:
     assert "No file was written outside the stores" in site.spare("service", "get")
 
 
-def test_only_an_upgrade_moves_the_data_to_a_tag_that_migrates(site: Site, catalog: Catalog) -> None:
+def test_only_an_upgrade_moves_the_data_to_a_tag_that_migrates(site: Site, catalog: Catalog, settings: str) -> None:
     (site.directory / "old").mkdir()
     for name in ("upload", "old.log"):
         (site.directory / "old" / name).write_text("text")
@@ -121,7 +127,7 @@ def test_only_an_upgrade_moves_the_data_to_a_tag_that_migrates(site: Site, catal
     assert "state_exclude: /data/old.log" in output
     assert ask(site, "POST") == "[('tea',), (7,), (8,)]"
 
-    new = build(site, catalog, "2")
+    new = build(site, catalog, "2", settings)
     assert "spare service upgrade" in site.spare("image", "roll", "--image", new.image_id, "--yes", code=1)
     assert ask(site, "GET") == "[('tea',), (7,), (8,)]"
     site.use(new)

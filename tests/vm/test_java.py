@@ -16,7 +16,7 @@ from replica_manager.services.site import Site, open_site
 from tests.containers.local_images import TOOLS, base_layer, write_image
 from tests.java.conftest import javac
 from tests.vm.disturbances import survive_disturbances
-from tests.vm.site_cell import address_of, site_cell
+from tests.vm.site_cell import REPLACEABLE, address_of, site_cell
 from tests.waiting import BOOT_TIMEOUT_S
 
 pytestmark = [pytest.mark.vm, pytest.mark.long]
@@ -48,7 +48,10 @@ def test_a_war_on_the_preset_keeps_rows_and_sessions(directory: Path, catalog: C
 
 
 @pytest.mark.needs(*TOOLS, "javac", TOMCAT_HOME)
-def test_a_tomcat_image_keeps_rows_and_sessions(directory: Path, catalog: Catalog, tmp_path: Path) -> None:
+@pytest.mark.parametrize("settings", ["", REPLACEABLE], ids=["kept", "replaceable"])
+def test_a_tomcat_image_keeps_rows_and_sessions(
+    directory: Path, catalog: Catalog, tmp_path: Path, settings: str
+) -> None:
     source = shutil.copytree(TEMPLATES / "java/site", tmp_path / "site")
     api = f"{TOMCAT_HOME}/lib/servlet-api.jar"
     javac("--release", "11", "-cp", api, "-d", source / "WEB-INF/classes", source / "WEB-INF/src/Notes.java")
@@ -61,7 +64,7 @@ def test_a_tomcat_image_keeps_rows_and_sessions(directory: Path, catalog: Catalo
         Env=["JRE_HOME=/usr/lib/jvm/java-21-openjdk-amd64", "CATALINA_BASE=/app"],
         ExposedPorts={"8080/tcp": {}},
     )
-    (tmp_path / "service.toml").write_text(CONTAINER)
+    (tmp_path / "service.toml").write_text(settings + CONTAINER)
     take_notes(directory, catalog, open_site(str(tmp_path), catalog))
 
 

@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS, "npm")
 
 START_COUNTS = {"spare": 4, "rebft": 7}
 """Huey checks its schedule at each start. With `rebft`, a recovery may stop it for each of the four servers."""
+KEPT_START_COUNT = 5
+"""The first start, and those after the lie, the two halves of the recovery, and the cell's stop."""
 
 
 def falsify(cell: ProbeCell) -> str:
@@ -33,17 +35,19 @@ def falsify(cell: ProbeCell) -> str:
 
 
 @pytest.mark.parametrize(
-    ("name", "driver", "mode"),
+    ("name", "driver", "mode", "server"),
     [
-        *((name, "lxc", "spare") for name in LIBRARIES),
-        ("huey", "lxc", "rebft"),
-        pytest.param("huey", "libvirt", "spare", marks=pytest.mark.release),
+        *((name, "lxc", "spare", "kept") for name in LIBRARIES),
+        ("bullmq", "lxc", "spare", "replaceable"),
+        ("huey", "lxc", "rebft", "replaceable"),
+        pytest.param("huey", "libvirt", "spare", "kept", marks=pytest.mark.release),
     ],
 )
 def test_jobs_and_a_schedule_survive_a_lie_a_recovery_and_a_restart(
-    directory: Path, catalog: Catalog, name: str, driver: str, mode: str
+    directory: Path, catalog: Catalog, name: str, driver: str, mode: str, server: str
 ) -> None:
-    with running(name, directory / f"{name}-{driver}-{mode}", catalog, driver, mode) as cell:
+    is_kept = server == "kept"
+    with running(name, directory / f"{name}-{driver}-{mode}-{server}", catalog, driver, mode, is_kept) as cell:
         client = Client(cell)
         if name == "django":
             client.ask("/?tick=0", "POST")
@@ -57,5 +61,7 @@ def test_jobs_and_a_schedule_survive_a_lie_a_recovery_and_a_restart(
         assert Counter(job for job, _ in jobs) == Counter(client.due.keys())
         assert [job for job, at in jobs if at < client.due[job] - 1] == []
         crashes = {event["data"]["reason"] for event in cell.events("background_skipped")}
-        assert len(crashes) <= 2, "only the lie may crash the daemon, at each of its two changes of roles"
-        assert len(ticks) <= (ticks[-1] - ticks[0]) / LIBRARIES[name].tick_s + START_COUNTS[mode]
+        # Beside a replaceable server, the lie may crash the daemon at each of its two changes of roles.
+        assert len(crashes) <= (0 if is_kept else 2), crashes
+        start_count = KEPT_START_COUNT if is_kept else START_COUNTS[mode]
+        assert len(ticks) <= (ticks[-1] - ticks[0]) / LIBRARIES[name].tick_s + start_count

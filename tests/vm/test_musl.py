@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*local_images.
 
 DESCRIPTION = """\
 name = "musl-notes"
-reads = ["/"]
 [container]
 image = "docker-archive:image.tar"
 [mariadb]
@@ -32,9 +31,9 @@ exec "$@"
 """
 
 
-def write_site(site: Path) -> Path:
+def write_site(site: Path, settings: str) -> Path:
     site.mkdir()
-    (site / "service.toml").write_text(DESCRIPTION)
+    (site / "service.toml").write_text(settings + DESCRIPTION)
     (site / "schema.sql").write_text("CREATE TABLE notes (id int AUTO_INCREMENT PRIMARY KEY, text text, mark text);")
     files = {
         "entry.sh": ENTRY_POINT,
@@ -55,7 +54,10 @@ def write_site(site: Path) -> Path:
     return site
 
 
-def test_python_on_musl_survives_a_lie_a_recovery_and_a_restart(directory: Path, catalog: Catalog) -> None:
+@pytest.mark.parametrize("settings", ["", 'reads = ["/"]\n'], ids=["kept", "replaceable"])
+def test_python_on_musl_survives_a_lie_a_recovery_and_a_restart(
+    directory: Path, catalog: Catalog, tmp_path: Path, settings: str
+) -> None:
     rows: list[list[str]] = []
 
     def visit() -> None:
@@ -69,5 +71,5 @@ def test_python_on_musl_survives_a_lie_a_recovery_and_a_restart(directory: Path,
         assert found["rows"] == rows
         assert sorted(file[0] for file in found["files"]) == sorted(row[0] for row in rows)
 
-    with site_cell(directory, catalog, open_site(write_site(directory / "site"), catalog)) as cell:
+    with site_cell(directory, catalog, open_site(write_site(tmp_path / "site", settings), catalog)) as cell:
         survive_disturbances(cell, visit)

@@ -1,4 +1,4 @@
-"""Planned stops of a cell of containers, while a daemon has a job in hand or a timer still owes a write."""
+"""Planned stops of a cell of containers, while a daemon has a job in hand and a kept server has unsaved data."""
 
 from pathlib import Path
 
@@ -13,14 +13,22 @@ from tests.waiting import BOOT_TIMEOUT_S, until
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS), pytest.mark.timeout(3600)]
 
 SERVER = """\
-import threading
+import signal, sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+unsaved = []
+
+def save_and_exit(*_):
+    if unsaved:
+        with open("/data/log", "a") as log:
+            print(*unsaved, file=log)
+    sys.exit()
+
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
-        if self.path == "/late":
-            threading.Timer(3600, Path("/data/late").write_text, ["saved"]).start()
+        if self.path == "/remember":
+            unsaved.append("remembered")
         else:
             Path("/data/job").write_text(self.path[1:])
         self.do_GET()
@@ -32,6 +40,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+signal.signal(signal.SIGTERM, save_and_exit)
 HTTPServer(("", 8000), Handler).serve_forever()
 """
 WORKER = """\
@@ -57,18 +66,19 @@ while not stops:
 """
 
 
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
-def test_a_planned_stop_finishes_the_job_in_hand_and_reports_an_owed_write(
-    directory: Path, catalog: Catalog, mode: str
+@pytest.mark.parametrize(("mode", "server"), [("spare", "kept"), ("spare", "replaceable"), ("rebft", "replaceable")])
+def test_a_planned_stop_finishes_the_job_in_hand_and_lets_a_kept_server_save(
+    directory: Path, catalog: Catalog, mode: str, server: str
 ) -> None:
-    (work := directory / mode).mkdir()
+    (work := directory / f"{mode}-{server}").mkdir()
     files = {"server.py": SERVER, "worker.py": WORKER}
     image = write_image(work / "app.tar", base_layer(*PYTHON), files, Cmd=["false"])
     web, worker = {"command": "python3 /server.py", "ports": ["8080:8000"]}, {"command": "python3 /worker.py"}
-    with compose_cell(work / f"stops-{mode}", catalog, image, {"web": web, "worker": worker}, mode=mode) as cell:
+    services, is_kept = {"web": web, "worker": worker}, server == "kept"
+    with compose_cell(work / f"stops-{work.name}", catalog, image, services, mode=mode, is_kept=is_kept) as cell:
 
-        def spare(*words: str, codes: tuple[int, ...] = (0,)) -> str:
-            print(said := run_spare(cell, *words, codes=codes).stderr)
+        def spare(*words: str) -> str:
+            print(said := run_spare(cell, *words).stderr)
             return said
 
         def begin(job: str) -> None:
@@ -79,13 +89,14 @@ def test_a_planned_stop_finishes_the_job_in_hand_and_reports_an_owed_write(
         assert "had in hand: worker" in spare("service", "dump", str(work / "dump"))
         assert "may lose" not in spare("service", "upgrade", "--yes")
         assert ask_gateway(cell, "/").split() == ["begin-upgrade", "end-upgrade"]
-        assert cell.events("background_skipped", "unsaved_work") == []
+        assert cell.events("background_skipped") == []
         begin("apply")
         spare("cell", "apply", "--restart", "--yes")
         assert ask_gateway(cell, "/").split()[2:] == ["begin-apply", "end-apply"]
         begin("down")
-        ask_gateway(cell, "/late", "POST")
-        assert "acknowledged writes may be lost" in spare("cell", "down")
-        spare("cell", "up", codes=(0, 3))
-        assert ask_gateway(cell, "/").split()[4:] == ["begin-down", "end-down"]
-        assert cell.events("unsaved_work")
+        if is_kept:
+            ask_gateway(cell, "/remember", "POST")
+        assert "warning" not in spare("cell", "down")
+        spare("cell", "up")
+        assert ask_gateway(cell, "/").split()[4:] == ["begin-down", "end-down", *["remembered"] * is_kept]
+        assert cell.events("background_skipped", "stray_change") == []
