@@ -291,14 +291,15 @@ class LocalCell:
         return set(self.states()) == {"serving"}
 
     def is_whole(self) -> bool:
-        """Return whether every server serves with exactly one active and, in mode `spare`, one passive domain."""
+        """Return whether every server serves with exactly the domains that its mode and its service need."""
         try:
             statuses = self.all_statuses()
         except ControlError:
             return False
         if not fault_model(self.config.cell).has_cell_state:
             return all(status.state == "serving" and len(status.domains) == 1 for status in statuses)
-        roles = ("active", "passive") if self.config.cell.mode == "spare" else ("active",)
+        second = "active" if any(status.keeps_server for status in statuses) else "passive"
+        roles = ("active", second) if self.config.cell.mode == "spare" else ("active",)
         found = [(row.server, row.role) for status in statuses for row in status.own_domains if row.role != "retired"]
         wanted = [(server, role) for server in self.servers for role in roles]
         return sorted(found) == sorted(wanted) and all(status.state == "serving" for status in statuses)
