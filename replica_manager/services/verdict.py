@@ -35,6 +35,8 @@ class _Limit(NamedTuple):
     """For each source, a pattern for the whole name of a fact that proves the application to reach the limit."""
     possible: dict[Source, str]
     """Likewise, for a fact that only suggests it."""
+    if_kept: tuple[str, str] | None = None
+    """The effect and the next step for a kept server, if that need not reach the limit at all."""
 
 
 def _store(subject: str, words: str, instead: str, schemes: str = "", drivers: Mapping[Source, str] = {}) -> _Limit:
@@ -56,10 +58,10 @@ def _runtime(subject: str, certain: dict[Source, str], possible: dict[Source, st
     effect = (
         "its generators are not reseeded for each request, so a request that shows or stores their numbers gets 502"
     )
-    next_step = (
-        "rehearse logins and writes. If replicas differ, keep the application outside; see docs/serve/postgresql.md"
-    )
-    return _Limit("randomness", f"random numbers of {subject}", effect, next_step, certain, possible)
+    step = "rehearse logins and writes. If replicas differ, run the application outside; see docs/serve/postgresql.md"
+    untested = "they get agreed seeds in a kept server, but this runtime is untested; replicas that differ restart it"
+    keep = 'write server = "kept", and remove any `reads`'
+    return _Limit("randomness", f"random numbers of {subject}", effect, keep, certain, possible, (untested, step))
 
 
 _SQL: Final = "switch to PostgreSQL or MariaDB"
@@ -210,7 +212,10 @@ def judge(
     for index, limit in enumerate(_SIGNS):
         if texts := found.get((index, True)) or found.get((index, False)):
             evidence, is_certain = tuple(dict.fromkeys(texts.values())), (index, True) in found
-            objections.append(Objection(limit.name, limit.subject, is_certain, evidence, limit.effect, limit.next_step))
+            effect, next_step = limit.effect, limit.next_step
+            if service.is_kept and limit.if_kept:
+                is_certain, (effect, next_step) = False, limit.if_kept
+            objections.append(Objection(limit.name, limit.subject, is_certain, evidence, effect, next_step))
     examined: Scope = "description" if inside is None else "part-of-image" if inside.is_partial else "image"
     return Verdict(examined, tuple(sorted(objections, key=lambda objection: not objection.is_certain)))
 

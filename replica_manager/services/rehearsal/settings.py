@@ -11,17 +11,11 @@ from replica_manager.services.errors import ServiceError
 from replica_manager.system.durable_files import rewrite_file
 
 
-class Table(NamedTuple):
-    """A further entry for an array of tables, such as [[command]]."""
-
-    items: tuple[tuple[str, int | str | tuple[str, ...]], ...]
-
-
 class Setting(NamedTuple):
     """A value for one key."""
 
     key: tuple[str | int, ...]
-    value: bool | int | str | tuple[str, ...] | Table | None
+    value: bool | int | str | tuple[str, ...] | None
     """None removes the key."""
     extends: bool = False
     """The value's items are added to those that the list already has."""
@@ -30,8 +24,6 @@ class Setting(NamedTuple):
         *tables, name = self.key
         if self.value is None:
             return f"no `{name}`"
-        if isinstance(self.value, Table):
-            return f"a [[{name}]] with {', '.join(str(Setting((key,), value)) for key, value in self.value.items)}"
         value = tomlkit.item(list(self.value) if isinstance(self.value, tuple) else self.value).as_string()
         text = f"{value[1:-1]} in {name}" if self.extends else f"{name} = {value}"
         if len(tables) == 2:
@@ -80,14 +72,6 @@ def _assign(document: MutableMapping[str, Any], setting: Setting) -> None:
         table = table[part]
     if setting.value is None:
         table.pop(name, None)
-    elif isinstance(setting.value, Table):
-        entry: dict[str, Any] = {}
-        for key, value in setting.value.items:
-            _assign(entry, Setting(tuple(key.split(".")), value))
-        if name in table:
-            table[name].append(entry)
-        else:
-            table[name] = [entry]
     elif not isinstance(setting.value, tuple):
         table[name] = setting.value
     elif setting.extends and name in table:

@@ -23,7 +23,6 @@ from replica_manager.services.description_check import load_description
 from replica_manager.services.errors import InstanceFailed, ServiceError
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal import places
-from replica_manager.services.rehearsal.applications import propose_for_programs
 from replica_manager.services.rehearsal.cures import Remedy, Run, Search
 from replica_manager.services.rehearsal.findings import Cause, Finding, Result
 from replica_manager.services.rehearsal.outside import CannedGateway
@@ -59,10 +58,8 @@ class Trials:
 
     def _propose(self, finding: Finding, run: Run) -> list[Remedy]:
         service = self._described(run.settings)
-        servers = [program.path for program in self.image.manifest.go_programs or () if program.is_server]
-        known = propose_for_programs(servers, service)
         root = self._in_image(CONTAINER_ROOT if service.container else "/")
-        return known + propose(finding, run.result, service, root)
+        return propose(finding, run.result, service, root)
 
     def _rehearse(
         self, settings: Sequence[Setting], before: Result, targets: Sequence[Finding], report: Callable[[str], None]

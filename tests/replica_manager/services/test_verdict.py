@@ -88,9 +88,16 @@ def fat_jar(member: str) -> bytes:
     ],
 )
 def test_a_sign_in_the_image_is_reported_with_its_evidence(files: Files, heading: str, evidence: str) -> None:
-    found = verdict(files)
+    found = verdict(files, server="replaceable")
     assert headings(found.render()) == [heading]
     assert evidence in found.objections[0].evidence[0]
+
+
+def test_a_generator_that_is_seeded_at_the_start_rules_out_only_a_replaceable_server() -> None:
+    files = {"app/main": DYNAMIC + b"hostfxr_main"}
+    (kept,), (replaceable,) = (verdict(files, server=kind).objections for kind in ("kept", "replaceable"))
+    assert (kept.is_certain, "502" in kept.effect) == (False, False)
+    assert (replaceable.is_certain, 'server = "kept"' in replaceable.next_step) == (True, True)
 
 
 def test_what_working_images_commonly_have_is_no_sign() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from images.services.schema import TEMPLATES, template_names
 from replica_manager.services.errors import ServiceError
-from replica_manager.services.rehearsal.settings import Setting, Table, replace_content, with_settings
+from replica_manager.services.rehearsal.settings import Setting, replace_content, with_settings
 
 DROP = Setting(("replies", "drop_headers"), ("X-Runtime",), extends=True)
 KEPT = Setting(("server",), "kept")
@@ -64,13 +64,6 @@ def test_every_spelling_of_a_table_can_be_edited(text: str) -> None:
     assert edited.count("# why") == text.count("# why")
 
 
-@pytest.mark.parametrize("text", ["", '[[daemon]]\nname = "a"\n[php]\nroot = "/"', 'daemon = [{ name = "a" }]\n'])
-def test_a_table_is_added_to_its_array(text: str) -> None:
-    former = tomllib.loads(text)
-    edited = with_settings(text, [Setting(("daemon",), Table((("name", "b"), ("command", ("c",)))), extends=True)])
-    assert tomllib.loads(edited) == former | {"daemon": [*former.get("daemon", ()), {"name": "b", "command": ["c"]}]}
-
-
 @pytest.mark.parametrize("name", template_names())
 def test_an_example_keeps_its_lines(name: str) -> None:
     text = (TEMPLATES / name / "service.toml").read_text()
@@ -89,11 +82,6 @@ def test_a_file_keeps_its_mode_and_its_link_and_a_concurrent_edit(tmp_path: Path
         replace_content(link, b"old", b"newer")
     assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (b"new", 0o660, True)
     assert sorted(tmp_path.iterdir()) == [file, link]
-
-
-def test_a_table_is_added_after_a_last_line_without_an_end() -> None:
-    edited = with_settings('[[daemon]]\nname = "a"', [Setting(("daemon",), Table((("name", "b"),)), extends=True)])
-    assert edited.split() == ["[[daemon]]", "name", "=", '"a"', "[[daemon]]", "name", "=", '"b"']
 
 
 def test_a_key_is_removed_with_all_its_lines() -> None:
