@@ -59,7 +59,8 @@ def test_without_a_container_it_runs_like_the_preset_and_keeps_the_requirements(
 
 
 def test_its_variables_override_the_shared_ones_and_the_image_accepts_a_gateway(tmp_path: Path) -> None:
-    top = 'environment = { A = "all", B = "all" }\nsecret_environment = { C = "shared", D = "shared" }'
+    top = 'server = "replaceable"\nenvironment = { A = "all", B = "all" }\n'
+    top += 'secret_environment = { C = "shared", D = "shared" }'
     service = with_preset(top, 'environment = { C = "own" }\nsecret_environment = { B = "key" }')
     (tmp_path / "shared").write_text("for all")
     with pytest.raises(RecipeInvalid, match="names for B"):
@@ -80,5 +81,5 @@ def test_its_variables_override_the_shared_ones_and_the_image_accepts_a_gateway(
 def test_daemons_need_best_effort_determinism(tmp_path: Path, determinism: str) -> None:
     (tmp_path / "spare.toml").write_text(f'[service]\nimage = "a"\ndeterminism = "{determinism}"')
     path = tmp_path / "service.toml"
-    path.write_text(f'name = "a"\n[gunicorn]\napp = "a"\ndirectory = "/srv"\n{DAEMON}command = ["work"]')
+    path.write_text(f'name = "a"\nreads = ["/"]\n[gunicorn]\napp = "a"\ndirectory = "/srv"\n{DAEMON}command = ["work"]')
     assert any("strict voting" in one.message for one in check_description(path)) == (determinism == "strict")

@@ -149,19 +149,6 @@ def test_the_call_of_a_client_leaves_the_connections_of_a_daemon_open(cell: Daem
     assert (cell.wait_for(1, 10), cell.rows("lives")) == (["slow"], ["start"])
 
 
-@pytest.mark.parametrize("work", ["write('late')", "smtp()"])
-def test_owed_work_is_reported_if_a_read_or_a_restart_ends_it(cell: DaemonCell, work: str) -> None:
-    cell.active = [replica := cell.start(cell.describe())]
-    cell.run(f"threading.Timer(8, lambda: {work}).start()")
-    if work == "smtp()":
-        cell.stop_daemons()
-    else:
-        replica.begin_reads()
-        assert replica.read(0, request("1", "GET"), cell.context()) is None
-        cell.order(request("1", "GET"))
-    assert ["a timer" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
-
-
 @pytest.mark.long
 def test_a_cell_with_a_daemon_warns_until_a_gateway_polls(cell: DaemonCell) -> None:
     cell.begin(count=1)

@@ -77,7 +77,9 @@ def test_a_mapping_follows_its_file_and_no_read_writes_through_it(shim_library: 
 
 def test_a_file_that_the_start_has_created_and_mapped_keeps_its_writes(shim_library: str) -> None:
     with running(shim_library, variables={"MAPS_AT_START": "1"}) as site:
-        assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 500 ")
+        for count in (2, 3):
+            outcome = site.execute("increase('early', 8)")
+            assert (body(outcome.reply), b"early" in outcome.update) == (str(count), True)
 
 
 def test_a_mapped_excluded_file_does_not_outlast_the_state_that_it_describes(shim_library: str) -> None:
@@ -95,13 +97,11 @@ def test_a_mapped_excluded_file_does_not_outlast_the_state_that_it_describes(shi
 
 
 @pytest.mark.long
-def test_a_mapped_file_that_the_start_has_changed_is_refused(shim_library: str) -> None:
+def test_a_mapped_file_that_the_start_has_changed_keeps_its_writes(shim_library: str) -> None:
     with running(shim_library) as site:
         assert site.execute("(notes / 'early').write_bytes(bytes(9))").update
         site.adapter._service.kill_application()
-        for _ in range(2):
-            assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 500 ")
-        assert body(site.execute("1").reply) == "1"
+        assert [body(site.execute("increase('early', 8)").reply) for _ in range(2)] == ["2", "3"]
 
 
 @pytest.mark.parametrize("change", ["increase('kept')", "os.write(os.open(notes / 'kept', os.O_WRONLY), b'b')"])
