@@ -529,12 +529,12 @@ class ServiceDescription(Struct, frozen=True):
 
     @property
     def has_daemons(self) -> bool:
-        """Whether a gateway may have to run daemons. Those of a kept server run with it."""
-        return not self.is_kept and bool(self.daemon or (self.container and self.container.daemons))
+        """Whether it may have daemons."""
+        return bool(self.daemon or (self.container and self.container.daemons))
 
     @property
     def has_rules(self) -> bool:
-        """Whether the service needs a gateway."""
+        """Whether the service gets a gateway. With daemons it does, so its address does not depend on `server`."""
         return self.mail is not None or self.has_daemons or bool(self.outside or self.worker)
 
 

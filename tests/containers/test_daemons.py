@@ -59,8 +59,7 @@ def test_without_a_container_it_runs_like_the_preset_and_keeps_the_requirements(
 
 
 def test_its_variables_override_the_shared_ones_and_the_image_accepts_a_gateway(tmp_path: Path) -> None:
-    top = 'server = "replaceable"\nenvironment = { A = "all", B = "all" }\n'
-    top += 'secret_environment = { C = "shared", D = "shared" }'
+    top = 'environment = { A = "all", B = "all" }\nsecret_environment = { C = "shared", D = "shared" }'
     service = with_preset(top, 'environment = { C = "own" }\nsecret_environment = { B = "key" }')
     (tmp_path / "shared").write_text("for all")
     with pytest.raises(RecipeInvalid, match="names for B"):
