@@ -14,6 +14,7 @@ from exec_wrapper.adapters.errors import UnreplicatedWrite, UnseenMapping
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.image_interface import GUARD_VARIABLE, OUTSIDE_DOMAIN_VARIABLE
+from exec_wrapper.stores.files.mappings import mapped_paths, process_ids
 from exec_wrapper.stores.files.selection import selections
 
 _LOCK_BYTES_MAX = 16
@@ -40,9 +41,11 @@ class UnreplicatedFiles:
         """Guard the requests that are open during the block. However that ends, remove the data that they have left.
 
         Raises:
-            UnreplicatedWrite: they have left some, or tried to change an older file. The service is idle.
+            UnreplicatedWrite: they have left some, tried to change an older file, or could through a mapping.
             UnseenMapping: they have tried to make a shared mapping writable.
         """
+        if is_needed and self._is_on:
+            self._refuse_lasting_mappings()
         self._shim.guard_files(is_needed and self._is_on)
         try:
             yield
@@ -53,6 +56,16 @@ class UnreplicatedFiles:
             raise UnseenMapping(f"it has used mprotect to make a shared mapping of {report.refused_path} writable")
         if report.refused_path or removed:
             raise UnreplicatedWrite(report.refused_path or removed[0])
+
+    def _refuse_lasting_mappings(self) -> None:
+        """Refuse to serve while a mapping from the start lasts, since nothing would show a write through it."""
+        if not (paths := self._shim.mapped_paths()):
+            return
+        mapped = {path for process_id in process_ids() for path in mapped_paths(process_id).values()}
+        for path in paths:
+            if path in mapped or (self._tree and self._tree.root + path in mapped):
+                raise UnreplicatedWrite(path)
+        self._shim.forget_mapped_paths()
 
     def _remove_data(self, path: str) -> bool:
         """Remove a new file unless it is a lock, and return whether it was there. The service has supplied the path."""

@@ -35,7 +35,6 @@ STATIC_SENDMAIL = "/usr/local/lib/spare-sendmail"
 """In an image with a container: a `sendmail` that needs nothing from the container."""
 _JAVA_OPTIONS = _HOOKS / "java.options"
 """The builder adds this file, and the agent that it loads, to an image with a JVM."""
-_PAGE_BYTES = 131072
 _IDS_MAX = 64
 _WORKER_WAIT_S = 0.0005
 """About the cost of a barrier probe."""
@@ -199,6 +198,8 @@ class _Page(ctypes.Structure):
         ("console_device", c_uint64),
         ("console_inode", c_uint64),
         ("excluded_paths", c_uint8 * 1536),
+        ("mapped_path_bytes", c_uint32),
+        ("mapped_paths", c_uint8 * 4096),
         ("mapped_inodes", c_uint8 * 128),
         ("has_mapped_inodes", c_uint8),
         ("guards_files", c_uint8),
@@ -210,6 +211,7 @@ class _Page(ctypes.Structure):
     )
 
 
+_PAGE_BYTES = ctypes.sizeof(_Page)
 _PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
 _ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
 _SLEEPS = slice(_Page.sleeps.offset, _Page.sleeps.offset + _Page.sleeps.size)
@@ -452,13 +454,21 @@ class Shim:
         """Say whether requests are kept from changing the other paths, until `end_file_guard`."""
         self._page.guards_files = is_on
 
+    def mapped_paths(self) -> list[str]:
+        """Return the other paths that were mapped as shared and writable while they were not guarded."""
+        return _paths(self._page.mapped_paths) if self._page.mapped_path_bytes else []
+
+    def forget_mapped_paths(self) -> None:
+        ctypes.memset(self._page.mapped_paths, 0, _Page.mapped_paths.size)
+        self._page.mapped_path_bytes = 0
+
     def end_file_guard(self) -> FileReport:
         """Return what has happened since `guard_files`."""
         page = self._page
         page.guards_files = False
         if not (page.new_path_bytes or page.refused_path):
             return FileReport()
-        new_paths = [os.fsdecode(path) for path in bytes(page.new_paths).split(b"\0") if path]
+        new_paths = _paths(page.new_paths)
         report = FileReport(new_paths, page.refused_path.decode(errors="replace"), bool(page.is_mapping_refused))
         self._memory[_FILE_GUARD] = bytes(_FILE_GUARD.stop - _FILE_GUARD.start)
         return report
@@ -678,6 +688,10 @@ class LanePage:
 
 def _page_path(run_directory: Path, lane: int) -> Path:
     return run_directory / (f"shim-page-{lane}" if lane else "shim-page")
+
+
+def _paths(packed: "ctypes.Array[c_uint8]") -> list[str]:
+    return [os.fsdecode(path) for path in bytes(packed).split(b"\0") if path]
 
 
 def _listed(process_ids: Sequence[int], count: int) -> list[int]:

@@ -42,6 +42,7 @@
 #include <sys/epoll.h>
 #include <sys/file.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/random.h>
 #include <sys/resource.h>
 #include <sys/sendfile.h>
@@ -110,4 +111,5 @@
 #include "preload/writes.c"
 #include "preload/directories.c"
 #include "preload/syscall.c"
+#include "preload/bypass.c"
 #include "preload/membership.c"

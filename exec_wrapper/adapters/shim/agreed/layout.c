@@ -86,6 +86,8 @@ struct shared_page {
     /* See unreplicated.c. The lists are like `stores`. The adapter clears the fields from `guards_files` on. */
     uint64_t console_device, console_inode;
     char excluded_paths[1536];
+    uint32_t mapped_path_bytes;
+    char mapped_paths[4096];
     uint8_t mapped_inodes[128], has_mapped_inodes;
     uint8_t guards_files, is_mapping_refused;
     uint32_t new_path_bytes;

@@ -63,10 +63,17 @@ static bool is_guarded(const char *path) {
 
 static bool guards_files(void) { return page && page->guards_files && is_guarded_caller(); }
 
-static bool is_listed_as_new(const char *path) {
-    for (const char *own = page->new_paths; *own; own += strlen(own) + 1)
-        if (!strcmp(own, path)) return true;
+static bool has_path(const char *path, const char *list) {
+    for (; *list; list += strlen(list) + 1)
+        if (!strcmp(list, path)) return true;
     return false;
+}
+
+static bool is_listed_as_new(const char *path) { return has_path(path, page->new_paths); }
+
+static void add_path(const char *path, char *list, size_t capacity, uint32_t *used) {
+    size_t size = strlen(path) + 1, start = __atomic_fetch_add(used, size, __ATOMIC_SEQ_CST);
+    if (start + size < capacity) memcpy(list + start, path, size);
 }
 
 /* The request fails then, and must create nothing that the adapter could not find. */
@@ -132,8 +139,7 @@ static void note_new_file(int directory, const char *path, bool may_be_log) {
     if (!(may_be_mapped || is_watched) || !resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved)) return;
     if (may_be_mapped && is_in_store(resolved)) count(&page->mapping_count);
     if (!is_watched || !is_guarded(resolved) || (may_be_log && is_named_like_log(resolved)) || is_listed_as_new(resolved)) return;
-    size_t size = strlen(resolved) + 1, start = __atomic_fetch_add(&page->new_path_bytes, size, __ATOMIC_SEQ_CST);
-    if (start + size < sizeof page->new_paths) memcpy(page->new_paths + start, resolved, size);
+    add_path(resolved, page->new_paths, sizeof page->new_paths, &page->new_path_bytes);
     if (is_list_full()) refuse_path(resolved);
 }
 
@@ -146,13 +152,21 @@ static bool is_older_log(int directory, const char *path) {
 
 /* ---- Mappings ---- */
 
-/* Call this after a file has been mapped as shared and writable. One outside the stores may be moved into them. */
+/* SQLite, LMDB and Berkeley DB map these even if they only read. */
+static bool is_mapped_lock(const char *path) {
+    return MATCHES_ANY(has_ending, path, "-shm", "/lock.mdb", "-lock", ".lock") || strstr(path, "/__db.");
+}
+
+/* Call this after a file has been mapped as shared and writable. One outside the stores may be moved into them.
+ * If the start has mapped it, a request could change it without a call, so it is listed for the adapter. */
 static void note_other_mapping(int fd, const char *path) {
     struct stat status;
     if (is_in_store(path) || !find_status(fd, "", 0, &status) || !S_ISREG(status.st_mode)) return;
     size_t bit = status.st_ino % MAPPED_BITS;
     __atomic_fetch_or(&page->mapped_inodes[bit / 8], 1 << bit % 8, __ATOMIC_SEQ_CST);
     page->has_mapped_inodes |= status.st_nlink > 0;
+    if (page->guards_files || !status.st_nlink || !is_guarded(path) || is_mapped_lock(path)) return;
+    if (!has_path(path, page->mapped_paths)) add_path(path, page->mapped_paths, sizeof page->mapped_paths, &page->mapped_path_bytes);
 }
 
 static bool is_protected_file(const char *line, uint64_t start, uint64_t size) {

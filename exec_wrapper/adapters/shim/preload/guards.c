@@ -57,6 +57,15 @@ static long bare_call(long number, long a, long b, long c, long d, long e, long 
 #endif
 }
 
+void *mremap(void *start, size_t size, size_t new_size, int flags, ...) {
+    va_list list;
+    va_start(list, flags);
+    long result = bare_call(SYS_mremap, (long)start, size, new_size, flags, flags & MREMAP_FIXED ? va_arg(list, long) : 0, 0);
+    va_end(list);
+    if (result != -1 && may_be_shared((uintptr_t)start, size ?: 1)) note_shared_range(result, new_size);
+    return (void *)result;
+}
+
 int mprotect(void *start, size_t size, int protection) {
     if (protection & PROT_WRITE && may_be_shared((uintptr_t)start, size)) {
         int maps = bare_call(SYS_openat, AT_FDCWD, (long)"/proc/thread-self/maps", O_RDONLY | O_CLOEXEC, 0, 0, 0);

@@ -175,14 +175,17 @@ static char *const *with_shim(char *const environment[], char *extended[]) {
 
 int execve(const char *path, char *const arguments[], char *const environment[]) {
     char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(&container.kept, environment)];
+    confine_program(path, false);
     return REAL(execve)(path, arguments, with_shim(environment, extended));
 }
 
 /* Within the C library, these do not pass through the function above. */
 int execv(const char *path, char *const arguments[]) {
-    return container.kept.count ? execve(path, arguments, environ) : REAL(execv)(path, arguments);
+    if (container.kept.count) return execve(path, arguments, environ);
+    return confine_program(path, false), REAL(execv)(path, arguments);
 }
 int execvp(const char *name, char *const arguments[]) {
+    confine_program(name, true);
     if (!container.kept.count) return REAL(execvp)(name, arguments);
     char *extended[count_of(environ) + kept_space(&container.kept, environ)];
     return execvpe(name, arguments, with_kept(&container.kept, environ, extended));
@@ -206,11 +209,12 @@ WITH_LISTED_ARGUMENTS(execl, execv(path, arguments))
 WITH_LISTED_ARGUMENTS(execlp, execvp(path, arguments))
 WITH_LISTED_ARGUMENTS(execle, execve(path, arguments, va_arg(list, char *const *)))
 
-#define SPAWN(name)                                                                                           \
+#define SPAWN(name, searches)                                                                                 \
     int name(pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,                         \
              const posix_spawnattr_t *attributes, char *const arguments[], char *const environment[]) {       \
         char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(&container.kept, environment)];                  \
-        return REAL(name)(pid, path, actions, attributes, arguments, with_shim(environment, extended));       \
+        struct spawn own = {REAL(name), pid, path, actions, attributes, arguments, with_shim(environment, extended)}; \
+        return spawn_program(&own, searches); \
     }
-SPAWN(posix_spawn)
-SPAWN(posix_spawnp)
+SPAWN(posix_spawn, false)
+SPAWN(posix_spawnp, true)

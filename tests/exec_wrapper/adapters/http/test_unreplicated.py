@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapter_contract import state_parts
+from exec_wrapper.adapter_contract import make_context, state_parts
 from exec_wrapper.protocol.wire import UNREPLICATED_FILE
+from tests.exec_wrapper.adapters.http.conftest import get
+from tests.exec_wrapper.adapters.http.event_loops import GUNICORN, WSGI, start
 from tests.exec_wrapper.adapters.http.lanes import body, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root")]
@@ -108,9 +110,12 @@ def test_a_read_is_declined(site, out):
     assert content(out) == before
 
 
-def test_a_shared_mapping_cannot_become_writable(site, out):
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_shared_mapping_cannot_become_writable(site, out, is_moved):
     site.execute("(notes / 'mapped').write_bytes(b'a')")
     mapping = "libc.mmap(0, 1, 1, 1, os.open(notes / 'mapped', os.O_RDWR), 0)"
+    if is_moved:
+        mapping = f"libc.mremap(ctypes.c_long({mapping}), 1, 1, 3, ctypes.c_long(1 << 40)) * 0 + (1 << 40)"
     protect = f"libc.mprotect(ctypes.c_long({mapping}), 1, 3)"
     reply = site.execute(f"(lambda libc: setattr(libc.mmap, 'restype', ctypes.c_long) or {protect})({LIBC})").reply
     assert b"X-Spare-Error: unsupported-change" in reply
@@ -124,6 +129,41 @@ def test_a_mapped_file_that_is_moved_into_a_store_is_followed(shim_library):
         assert b"moved" in site.execute("kept['file'].write(b'b')").update
 
 
+@pytest.mark.parametrize(
+    ("name", "stays", "is_refused"), [("old", True, True), ("old", False, False), ("cache/a", True, False)]
+)
+def test_a_mapping_that_the_start_leaves_outside_the_stores_is_refused(sites, out, name, stays, is_refused):
+    (out / name).write_text("old")
+    mapping = f"{MMAP}(os.open('{out / name}', os.O_RDWR), 0)"
+    page = WSGI % "0" + f"import os\nmapping = {mapping}\n" + "mapping.close()" * (not stays)
+    (sites.root / "page.py").write_text(page)
+    adapter = start(sites, GUNICORN, sites.root)
+    assert [REFUSED in adapter.execute(get("/"), make_context(number)).reply for number in (1, 2)] == [is_refused] * 2
+    assert ((UNREPLICATED_FILE, str(out / name)) in adapter.take_notices()) == is_refused
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        "__import__('subprocess').call(words)",
+        "__import__('subprocess').call(['env', f'PATH={os.path.dirname(words[0])}', 'changing', *words[1:]])",
+        "os.system(' '.join(words)) >> 8",
+        "os.waitpid(os.posix_spawn(words[0], words, os.environ), 0)[1] >> 8",
+    ],
+)
+def test_a_static_program_can_write_only_to_the_stores_and_to_disposable_places(site, top, out, run):
+    def status(words):
+        return int(body(site.execute(f"(lambda words: {run})(f'{top}/changing {words}'.split())").reply))
+
+    (top / "other").write_text("old")
+    for words in ("create new", "create other", "append other", "write other", "remove other"):
+        assert status(words.replace(" ", f" {top}/")) == errno.EACCES, words
+    assert ((top / "other").read_text(), (top / "new").exists()) == ("old", False)
+    for words in ("create {notes}/a", "rename {notes}/a {ROOT}/scratch/a", f"create {out}/small.png"):
+        assert status(words) == 0, words
+    assert site.execute("(notes / 'still-writable').write_text(str(os.urandom(8)))").update
+
+
 def test_asynchronous_io_is_unavailable(site, top):
     reply = site.execute(f"__import__('subprocess').call(['{top}/changing', 'aio', ''])").reply
     assert body(reply) == str(errno.ENOSYS)
@@ -132,7 +172,7 @@ def test_asynchronous_io_is_unavailable(site, top):
 @pytest.mark.long
 def test_the_supervisor_guards_a_static_program(shim_library, top, out):
     before = content(out)
-    with running(shim_library, settle_ms=1000) as site:
+    with running(shim_library, keeps_server=True) as site:
 
         def run(words):
             return site.execute(f"__import__('subprocess').call('{top}/changing {words}'.split(), cwd='{out}')").reply
