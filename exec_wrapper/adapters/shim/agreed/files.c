@@ -10,6 +10,7 @@
 #define HASH_START 0xcbf29ce484222325u
 #define INODE_BITS 48 /* JavaScript numbers have 53 */
 #define CACHED_INODES 8192
+#define CACHE_WAYS 4 /* With one, files that share a slot would be resolved again in every request. */
 
 /* Reads a link in /proc. Returns false unless it leads to a path. */
 static bool read_link(const char *link, char path[PATH_MAX]) {
@@ -45,15 +46,28 @@ static uint64_t identity_of(const char *path) {
 
 static bool is_fixed(const struct stat *status) { return !status->st_uid && !(status->st_mode & 022) && !is_root(); }
 
+/* Takes eight bytes at a time, since PHP asks for the status of thousands of paths in a request. */
+static uint64_t with_path(uint64_t key, const char *path) {
+    size_t size = strlen(path), at = 0;
+    for (uint64_t word; at + sizeof word <= size; at += sizeof word) {
+        memcpy(&word, path + at, sizeof word);
+        key = (key ^ word) * 0x9e3779b97f4a7c15u, key ^= key >> 32;
+    }
+    return hash_text(key, path + at) * 0x9e3779b97f4a7c15u;
+}
+
 /* Resolving a path takes three system calls. The result is cached for an absolute path, and for a file that the process
  * cannot move. An entry holds its key XOR its value, so one that two threads have written matches no key. */
 static uint64_t find_identity(const struct stat *status, int directory, const char *path, int flags) {
     static volatile struct { uint64_t check, identity; } cache[CACHED_INODES];
     uint64_t key = (status->st_ino * 0x9e3779b97f4a7c15u ^ status->st_dev) * 0x9e3779b97f4a7c15u;
-    if (path[0] == '/') key = hash_text(key, path);
+    if (path[0] == '/') key = with_path(key, path);
     size_t slot = (key >> 32) % CACHED_INODES;
-    uint64_t identity = cache[slot].identity;
-    if (identity && (cache[slot].check ^ identity) == key) return identity;
+    uint64_t identity;
+    for (size_t way = 0; way < CACHE_WAYS; way++)
+        if ((identity = cache[slot ^ way].identity) && (cache[slot ^ way].check ^ identity) == key) return identity;
+    for (size_t way = 0; way < CACHE_WAYS; way++)
+        if (!cache[slot ^ way].identity) { slot ^= way; break; }
     char resolved[PATH_MAX];
     identity = resolve_path(directory, path, flags, resolved) ? identity_of(resolved) : 0;
     if (path[0] == '/' || is_fixed(status)) cache[slot].check = key ^ identity, cache[slot].identity = identity;
