@@ -7,10 +7,11 @@ from collections.abc import Collection, Iterable
 
 from exec_wrapper.adapters.http import process_table as table
 
-_HARMLESS = ("Timeout", "timeout.rb:", "AR Pool Reaper", "reaper.rb:", "jemalloc_bg_thd")
+_HARMLESS = ("Timeout", "timeout.rb:", "AR Pool Reaper", "reaper.rb:", "connection_poo*", "jemalloc_bg_thd")
 """How the names of threads begin that never act for an application.
 
 Ruby's Timeout sleeps on after its block has ended. Rails closes idle connections, and jemalloc returns free memory.
+Ruby names a thread after its source file, and cuts a long name with `*`.
 """
 _NONE = 0xFFFFFFFF
 """The timeout -1, as an `int`."""

@@ -13,6 +13,7 @@ from exec_wrapper.protocol.wire import UNREPLICATED_FILE
 from tests.exec_wrapper.adapters.http.conftest import get
 from tests.exec_wrapper.adapters.http.event_loops import GUNICORN, WSGI, start
 from tests.exec_wrapper.adapters.http.lanes import body, running
+from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root")]
 
@@ -132,12 +133,13 @@ def test_a_mapped_file_that_is_moved_into_a_store_is_followed(shim_library):
 @pytest.mark.parametrize(
     ("name", "stays", "is_refused"), [("old", True, True), ("old", False, False), ("cache/a", True, False)]
 )
-def test_a_mapping_that_the_start_leaves_outside_the_stores_is_refused(sites, out, name, stays, is_refused):
+@pytest.mark.parametrize("is_kept", [False, long(True)])
+def test_a_mapping_that_the_start_leaves_outside_the_stores_is_refused(sites, out, name, stays, is_refused, is_kept):
     (out / name).write_text("old")
     mapping = f"{MMAP}(os.open('{out / name}', os.O_RDWR), 0)"
     page = WSGI % "0" + f"import os\nmapping = {mapping}\n" + "mapping.close()" * (not stays)
     (sites.root / "page.py").write_text(page)
-    adapter = start(sites, GUNICORN, sites.root)
+    adapter = start(sites, GUNICORN, sites.root, keeps_server=is_kept)
     assert [REFUSED in adapter.execute(get("/"), make_context(number)).reply for number in (1, 2)] == [is_refused] * 2
     assert ((UNREPLICATED_FILE, str(out / name)) in adapter.take_notices()) == is_refused
 
@@ -172,13 +174,14 @@ def test_asynchronous_io_is_unavailable(site, top):
 @pytest.mark.long
 def test_the_supervisor_guards_a_static_program(shim_library, top, out):
     before = content(out)
-    with running(shim_library, keeps_server=True) as site:
 
-        def run(words):
+    def run(words):  # A refusal is a crash, after which a server would pause.
+        with running(shim_library, keeps_server=True) as site:
             return site.execute(f"__import__('subprocess').call('{top}/changing {words}'.split(), cwd='{out}')").reply
 
-        for words in ("create new", "create old", "append old", "write old", "remove old", "rename old cache/a"):
-            assert (REFUSED in run(words), content(out)) == (True, before), words
-        assert b"X-Spare-Error: unsupported-change" in run("protect old")
-        for words in ("create cache/a", "append debug.log", "rename debug.log debug.log.1", "remove cache/a"):
-            assert body(run(words)) == "0", words
+    for words in ("create new", "create old", "append old", "write old", "remove old", "rename old cache/a"):
+        assert (REFUSED in run(words), content(out)) == (True, before), words
+    assert b"X-Spare-Error: unsupported-change" in run("protect old")
+    assert body(run("aio none")) == str(errno.ENOSYS)
+    for words in ("create cache/a", "append debug.log", "rename debug.log debug.log.1", "remove cache/a"):
+        assert body(run(words)) == "0", words
