@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from tests.containers.local_images import base_layer, directory, write_image
+from tests.waiting import until
 
 PASSWORD = "correct-horse-7"
 HOOK_URL = "http://hooks.example.org/gitea"
@@ -195,8 +196,13 @@ class Client:
             }
             pages[f"/{repository}/issues?q={issues[-1][0]}"] = f"/{repository}/issues/{len(issues)}"
         path = self._random.choice(sorted(pages))
-        status, text = self.browse(path)
-        assert (status, pages[path] in text) == (200, True), path
+
+        def is_current() -> bool:
+            status, text = self.browse(path)
+            assert status == 200, path
+            return pages[path] in text
+
+        until(is_current, f"Gitea's queues have updated {path}")
 
     def mix(self, request_count: int) -> None:
         """Make about this many requests."""
