@@ -37,6 +37,8 @@ class ClientConnection(Connection):
         """Raises `RequestFailed` if the server does not listen."""
         output: list[bytes | memoryview] = [request.head(), request.body]
         super().__init__(_address_for(request, description), output, time.monotonic() + _CONNECT_S, lambda: None, ())
+        if self._socket.family != socket.AF_UNIX:  # As in the supervisor's `stop_pacing`.
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
         self._description, self._method = description, request.method
         self._received = bytearray()
         """The beginning of the reply. A later run parses it again."""

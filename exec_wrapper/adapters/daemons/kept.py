@@ -67,7 +67,7 @@ class KeptDaemon:
         root = upkeep.description.container.root if upkeep.description.container else ""
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
-        self._supervisor = Supervisor(program, self._shim.daemon_clocks, True, _IDS_APART * (number - 1), paths)
+        self._supervisor = Supervisor(program, self._shim.daemon_clocks, _IDS_APART * (number - 1), paths)
         self._groups: list[Group] = []
         try:
             self._main = self.add(group, spawn)

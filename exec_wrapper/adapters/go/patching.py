@@ -1,4 +1,4 @@
-"""Makes the random generator of Go's runtime independent of the history of its process. No I/O.
+"""Makes the random generator of Go's runtime equal on all replicas. No I/O.
 
 `runtime.rand` asks the kernel instead, and so gets the request's stream from the supervisor. Only the calls that decide
 the order of maps get a constant. Any other call gets the stream, so at worst replicas differ.
@@ -72,10 +72,10 @@ def patch(data: Data) -> bytearray:
     check_release(data)
     known = functions(data)
     named = {function.name: function for function in known}
-    names = ("runtime.rand", "runtime.bootstrapRand", "runtime.mrandinit")
+    names = ("runtime.rand", "runtime.bootstrapRand")
     if missing := [name for name in names if name not in named]:
         raise Unrecognized(f"has a runtime without {missing[0]}")
-    generator, seeder, thread_start = (named[name] for name in names)
+    generator, seeder = (named[name] for name in names)
     found = _PROLOGUE.match(data, generator.start)
     code = _STREAM + _CONSTANT + bytes.fromhex(_SEQUENCE.format(state=found[1].hex())) if found else b""
     if not 0 < len(code) <= generator.end - generator.start:
@@ -86,8 +86,8 @@ def patch(data: Data) -> bytearray:
         if _OF_MAPS.match(caller.name) or (callee == generator.start and _seeds_map(data, place)):
             targets[place] = generator.start + len(_STREAM if callee == generator.start else _STREAM + _CONSTANT)
             redirected_callees.add(callee)
-        elif caller == thread_start:  # It runs at any moment, and so must not draw from the stream.
-            targets[place] = seeder.start
+        elif callee == seeder.start:  # It seeds the choices of `select`, and the address of the heap.
+            targets[place] = generator.start
     if len(redirected_callees) < 2:
         raise Unrecognized(f"has a runtime whose maps are not those of {release_of(data)}")
     result = bytearray(data)

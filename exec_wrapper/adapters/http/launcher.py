@@ -110,9 +110,7 @@ class Launcher:
         options["supervisor"] = supervisor
         if container is None:
             place, confine = (spec.user, environment, spec.working_directory), self._confinement_of(spec)
-            needs_root = (tag and not os.geteuid()) or (
-                supervisor and supervisor.takes_turns
-            )  # For filters and mounts.
+            needs_root = (tag and not os.geteuid()) or supervisor  # For filters and mounts.
             confine = confine or (become if needs_root else None)
             return spawn(command, *place, orphan_signal, tag, confine, **options)
         account = container.tree.account(spec.user)
@@ -190,9 +188,8 @@ def _start(
     prctl = ctypes.CDLL(None).prctl
 
     def prepare() -> None:
-        if supervisor and supervisor.takes_turns:
-            show_own_processes(root)
         if supervisor:
+            show_own_processes(root)
             supervisor.attach()
         if tag:
             refuse_unseen_writes()

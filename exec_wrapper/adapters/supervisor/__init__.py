@@ -4,8 +4,8 @@ In:     where the clock is to move, and which other processes must be idle first
 Out:    when the supervised threads are idle, and when the next of their waits is due.
 Owns:   the supervisor's process and its socket. The supervised processes end with it.
 
-With *turns*, as for a daemon, one thread runs at a time, in the same order on all replicas. The supervisor then counts
-*points*, the system calls that may begin a change of a store. A *poll* is the point at which a worker asks for a job.
+One thread runs at a time, in the same order on all replicas. The supervisor counts *points*,
+the system calls that may begin a change of a store. A *poll* is the point at which a worker asks for a job.
 """
 
 import ctypes
@@ -29,7 +29,7 @@ START_NS = 1000 * SECOND_NS
 IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c."""
 
-_ATTACH, _WATCH, _PACE, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS, _TAKE_FAILURE = range(8)
+_ATTACH, _WATCH, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS, _TAKE_FAILURE = range(7)
 _COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("7q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
@@ -71,13 +71,12 @@ class Supervisor:
         self,
         program: str,
         clocks: tuple[str, int, int],
-        takes_turns: bool,
         skipped_ids: int = 0,
         stores: Sequence[str] = (),
     ) -> None:
         """Start it. `clocks` are a file, and the offsets in it of the monotonic clock and of the wall clock.
 
-        With turns, the first `skipped_ids` process ids stay unused, and `stores` are the paths at which points count.
+        The first `skipped_ids` process ids stay unused, and `stores` are the paths at which points count.
 
         Raises:
             StartFailed: the image lacks the program.
@@ -85,14 +84,12 @@ class Supervisor:
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-            mode = "turns" if takes_turns else "free"
-            command = [program, *map(str, (other.fileno(), *clocks, mode, skipped_ids)), *stores]
+            command = [program, *map(str, (other.fileno(), *clocks, skipped_ids)), *stores]
             try:
                 self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=2, pass_fds=[other.fileno()])
             except OSError as error:
                 self._socket.close()
                 raise StartFailed(f"cannot start {program}: {error.strerror}; rebuild the image") from error
-        self.takes_turns = takes_turns
         self.now_ns = START_NS
         """The monotonic clock as of the last report or `skip_to`."""
         self._number = 0
@@ -115,10 +112,7 @@ class Supervisor:
 
     @contextmanager
     def namespace(self) -> Iterator[None]:
-        """With turns, the processes that this thread starts during the block get their ids from the supervisor."""
-        if not self.takes_turns:
-            yield
-            return
+        """The processes that this thread starts during the block get their ids from the supervisor."""
         self.halt()  # The namespace exists once it answers.
         with open("/proc/thread-self/ns/pid", "rb") as own:
             with open(f"/proc/{self._process.pid}/ns/pid_for_children", "rb") as wanted:
@@ -152,10 +146,6 @@ class Supervisor:
     def skip_to(self, time_ns: int) -> None:
         """Move the clock with the next command. The waits that are due by then expire late."""
         self.now_ns = max(self.now_ns, time_ns)
-
-    def pace(self) -> None:
-        """Until the next command, let a wait expire when everything has been idle for its real length."""
-        self._send(_PACE, self.now_ns)
 
     def run(self, on_wait: Callable[[], None], point_limit: int = NEVER) -> Report:
         """Return when everything is idle and no wait is due, or before the first point beyond the limit.

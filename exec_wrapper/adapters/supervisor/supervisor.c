@@ -1,6 +1,6 @@
 /* The supervisor gives programs a virtual clock. It uses ptrace and seccomp, so it needs nothing from their C library.
  *
- *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS STORE...
+ *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET SKIPPED_IDS STORE...
  *
  * CONTROL is the descriptor of a socket for commands; see __init__.py. The two clocks are words in the file PAGE, where
  * the shim reads them. A program that bypasses the shim gets them from the supervisor, and the shim's other answers too.
@@ -8,7 +8,7 @@
  * The timeout of a wait is removed and remembered. A wait therefore expires only when the supervisor moves the clock,
  * which it does only while all threads are idle, including those of the databases.
  *
- * In the MODE `turns`, which is for daemons, one thread runs at a time, and none runs between two commands.
+ * One thread runs at a time, and none runs between two commands.
  *
  * The parts form one translation unit. For x86-64. Source: ptrace(2), seccomp(2), proc(5).
  */
@@ -24,6 +24,7 @@
 #include <linux/futex.h>
 #include <linux/seccomp.h>
 #include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <poll.h>
 #include <sched.h>
 #include <signal.h>
@@ -82,6 +83,7 @@ static struct shared_page *page;
 #include "parts/answers.c"
 #include "parts/watches.c"
 #include "parts/monitor.c"
+#include "parts/polls.c"
 #include "parts/waits.c"
 #include "parts/turns.c"
 #include "parts/filter.c"

@@ -10,7 +10,7 @@ static const struct sysinfo agreed_machine = {
 
 /* The id follows the request's seed, so that names which contain it are equal on all replicas and differ over time.
  * `number` counts the processes that the request has started, and is 0 for an older one. */
-static pid_t agreed_pid(uint32_t number) { return PID_BASE + page->pid_offset + number; }
+static inline pid_t agreed_pid(uint32_t number) { return PID_BASE + page->pid_offset + number; }
 
 static void rename_machine(struct utsname *names, bool hides_kernel) {
     strcpy(names->nodename, HOST_NAME);

@@ -13,7 +13,7 @@ static const int direct_calls[] = {
     SYS_read, SYS_write, SYS_getrandom, SYS_newfstatat, SYS_fstat, SYS_stat, SYS_lstat, STATX, SYS_statfs, SYS_fstatfs,
     SYS_getdents64, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_sendfile, SYS_splice, SYS_copy_file_range,
     SYS_ftruncate, SYS_fallocate, SYS_truncate, SYS_creat, SYS_utimensat, SYS_futimesat, SYS_utimes, SYS_utime,
-    SYS_getpid, SYS_getppid, SYS_kill, SYS_tgkill, SYS_pidfd_open, SYS_uname, SYS_sched_getaffinity, SYS_sysinfo,
+    SYS_uname, SYS_sched_getaffinity, SYS_sysinfo,
     SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind, SYS_mkdir, SYS_mkdirat, SYS_rename,
     SYS_renameat, SYS_renameat2, SYS_link, SYS_linkat, SYS_symlink, SYS_symlinkat, SYS_unlink, SYS_unlinkat, SYS_mprotect};
 
@@ -198,34 +198,16 @@ static long list_directory(int file, int descriptor, uint64_t address, size_t ca
     return free(data), result ?: size;
 }
 
-/* ---- Processes and connections ---- */
-
-static bool shows_agreed_pid(const struct program *program) { return in_request() && !takes_turns && program->kept; }
-
-/* Replaces an agreed id of a process or a group in the first argument by the real one. The caller's own is preferred. */
-static bool find_real_pid(struct user_regs_struct *call) {
-    long wanted = labs((pid_t)call->rdi);
-    struct thread *one = find_thread(caller->process);
-    if (wanted < PID_BASE) return false;
-    if (call->orig_rax != SYS_tgkill && one && (one->program.numbered != one->id || agreed_pid(one->program.number) != wanted))
-        for (one = threads; one && (one->program.numbered != one->id || agreed_pid(one->program.number) != wanted);) one = one->next;
-    return one && (call->rdi = (pid_t)call->rdi < 0 ? -one->process : one->process);
-}
+/* ---- Connections ---- */
 
 /* Go has no other name for a client than its address with the port. */
 static void hide_client_port(uint64_t address) {
     enum { FIRST_PORT = 49152, PORT_COUNT = 16384 };
+    static unsigned client_count;
     struct { sa_family_t family; uint16_t port; } start;
     if (!address || !read_memory(caller, address, &start, sizeof start) || (start.family != AF_INET && start.family != AF_INET6)) return;
-    start.port = htons(FIRST_PORT + page->acceptor_count % PORT_COUNT);
+    start.port = htons(FIRST_PORT + client_count++ % PORT_COUNT);
     write_memory(caller, address, &start, sizeof start);
-}
-
-static void join(void) {
-    struct program *program = program_of(caller);
-    if (!in_request() || takes_turns || program->joined_generation == page->generation) return;
-    program->joined_generation = page->generation;
-    LIST_PROCESS(members, member_count, caller->process);
 }
 
 /* The caller's address is in use, which matters only if the adapter has a part of it. */
@@ -243,18 +225,13 @@ static long bind_to_loopback(const struct user_regs_struct *call) {
 enum verdict { PASSED, CHANGED, AMENDED }; /* the last is left to `end_direct_call` */
 
 static enum verdict begin_direct_call(struct user_regs_struct *call) {
-    struct stat status;
     struct sockaddr_storage to = {0};
-    struct program *program = program_of(caller);
     if (refuses_call(call)) return answer(call, -EROFS);
     if (call->orig_rax == SYS_mprotect && refuses_direct_protection(call)) return answer(call, -EACCES);
     int file = written_by(call);
-    if (file >= 0) return !stat(link_to(file), &status) && S_ISREG(status.st_mode) ? AMENDED : PASSED;
+    if (file >= 0) return S_ISREG(used_file.st_mode) ? AMENDED : PASSED;
     switch (call->orig_rax) {
-    case SYS_read:
-        if (!in_request() || stat(link_to(call->rdi), &status)) return PASSED;
-        if (S_ISSOCK(status.st_mode)) join();
-        return is_random_file(&status) && answer_draw(call, call->rdx, call->rsi, call->rdx);
+    case SYS_read: return in_request() && is_random_file(&used_file) && answer_draw(call, call->rdx, call->rsi, call->rdx);
     case SYS_getrandom: /* In Go, each place that calls the runtime's generator has its own stream. */
         return in_request() && answer_draw(call, call->r8 == GO_STREAM_MARK ? 1u << 31 | call->r10 % 4096 : call->rsi, call->rdi, call->rsi);
     case SYS_open: return opening_changes(AT_FDCWD, call->rdi, call->rsi) ? AMENDED : PASSED;
@@ -265,11 +242,6 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
         if ((file = borrow(caller->process, call->rdi)) < 0) return answer(call, -errno);
         answer(call, list_directory(file, call->rdi, call->rsi, (uint32_t)call->rdx));
         return close(file), CHANGED;
-    case SYS_getpid: return shows_agreed_pid(program) && answer(call, agreed_pid(number_of(caller)));
-    case SYS_getppid:; /* Before its exec, a child of Go compares this with the id that its parent has seen. */
-        struct thread *parent = program->loader == caller->process ? NULL : find_thread(number_in(text_of(caller->status_file), "\nPPid:"));
-        return parent && shows_agreed_pid(&parent->program) && answer(call, agreed_pid(parent->program.number));
-    case SYS_kill: case SYS_tgkill: case SYS_pidfd_open: return find_real_pid(call);
     case SYS_sysinfo:
         return in_request() && answer(call, write_memory(caller, call->rdi, &agreed_machine, offsetof(struct sysinfo, mem_unit) + 4));
     case SYS_getrusage: return in_request() && answer(call, write_memory(caller, call->rsi, (long[18]){0}, sizeof(long[18])));
@@ -326,10 +298,7 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
         keep_one_processor(result, (cpu_set_t *)processors), write_memory(caller, call->rdx, processors, result);
         break;
     case SYS_accept: case SYS_accept4:
-        join();
-        if (!in_request() || takes_turns) break;
         if (program_of(caller)->is_go) hide_client_port(call->rsi);
-        LIST_PROCESS(acceptors, acceptor_count, caller->process);
     }
     return result;
 }

@@ -2,6 +2,7 @@
 
 #define LENGTH_S_MAX 4000000000LL /* A longer wait never ends. */
 #define MODE_QUESTION 0x5350
+#define MODE_ANSWER 2
 #define SPIN_READS (1 << 21) /* through the vDSO in one request; far more than a runtime needs for itself */
 
 static int64_t now_ns = 1000 * SECOND_NS;
@@ -9,20 +10,15 @@ static volatile int64_t *shown_monotonic_ns, *shown_wall_us;
 
 static int64_t wall_ns(void) { return (uint64_t)*shown_wall_us * 1000; }
 
-/* A server's wall clock shows only whole seconds of its waits, as it does without a supervisor. */
 static void move_clocks(int64_t to_ns) {
-    int64_t grain_ns = takes_turns ? 1000 : SECOND_NS;
-    if (to_ns > now_ns) {
-        *shown_wall_us += (to_ns / grain_ns - now_ns / grain_ns) * (grain_ns / 1000);
-        now_ns = to_ns;
-    }
+    if (to_ns > now_ns) *shown_wall_us += to_ns / 1000 - now_ns / 1000, now_ns = to_ns;
     *shown_monotonic_ns = now_ns;
 }
 
 /* The clock stands still while a thread runs. A loop that waits for it to move would never end. */
 static void end_busy_wait(void) {
     if (page->clock_reads < SPIN_READS) return;
-    int64_t step_ns = SECOND_NS / (takes_turns ? 1000 : 20); /* at most the real time of that many reads */
+    int64_t step_ns = SECOND_NS / 50; /* at most the real time of that many reads */
     page->clock_reads = 0;
     move_clocks(now_ns - now_ns % step_ns + step_ns);
 }
@@ -61,7 +57,7 @@ static bool read_clock(struct thread *one, struct user_regs_struct *call) {
     int64_t time[2];
     switch (call->orig_rax) {
     case SYS_getitimer: /* The shim asks for the mode; see its clocks.c. */
-        return (int)call->rdi == MODE_QUESTION && answer(call, 1 + takes_turns);
+        return (int)call->rdi == MODE_QUESTION && answer(call, MODE_ANSWER);
     case SYS_clock_gettime:
         end_busy_wait();
         if (is_cpu_clock(call->rdi)) return false;

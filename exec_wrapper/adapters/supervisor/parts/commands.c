@@ -2,10 +2,9 @@
 
 #define SCAN_PAUSE_NS_MIN 25000
 #define SCAN_PAUSE_NS_MAX 5000000
-#define PACE_PAUSE_NS 1000000
-#define SPIN_NS (SECOND_NS / 10) /* A thread that runs this long may wait for another. */
+#define SCAN_PAUSE_NS_BUSY 2000000 /* for a thread that can hardly block without a stop */
 
-enum operation { ATTACH, WATCH, PACE, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS, TAKE_FAILURE };
+enum operation { ATTACH, WATCH, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS, TAKE_FAILURE };
 enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
 static struct { int64_t operation, number, value, second; } command = {HALT};
@@ -44,12 +43,12 @@ static void receive_command(void) {
     if (command.operation == KEEP_EVENTS) return keep_events(command.value), reply(IDLE, 0);
     if (command.operation == FORGET_EVENTS) return forget_events_from(command.value), reply(IDLE, 0);
     if (command.operation == TAKE_FAILURE) {
-        handle_events();
+        handle_events(WSTOPPED | WEXITED);
         reply(IDLE, 0);
         failed_status = 0;
         return;
     }
-    busy_since_ns = active_ns = real_ns();
+    busy_since_ns = real_ns(), doubt_all();
     move_clocks(command.value);
     if (command.operation == HALT) reply(IDLE, command.second);
     if (command.operation == RUN) point_limit = command.second, stopped_at = NO_POINT;
@@ -62,47 +61,41 @@ static bool has_traced_threads(void) {
 }
 
 /* Returns how long to wait for an event before the next look, while a thread is running. */
-static int64_t while_busy(int64_t pause_ns_min) {
-    int64_t busy_ns = real_ns() - busy_since_ns;
-    if (busy_ns > SPIN_NS && !takes_turns) expire_short_waits(), busy_since_ns = real_ns();
-    return pause_ns_min + (busy_ns / 8 < SCAN_PAUSE_NS_MAX ? busy_ns / 8 : SCAN_PAUSE_NS_MAX);
+static int64_t while_busy(void) {
+    const struct thread *one = find_thread(turn);
+    int64_t pause_ns = (real_ns() - busy_since_ns) / 8;
+    bool computes = one && !one->is_in_call && !one->is_held && !one->is_suspended && one->state != 'Z';
+    return (computes ? SCAN_PAUSE_NS_BUSY : SCAN_PAUSE_NS_MIN) + (pause_ns < SCAN_PAUSE_NS_MAX ? pause_ns : SCAN_PAUSE_NS_MAX);
 }
 
-static int64_t expire_next(struct due due) {
-    move_clocks(due.at_ns);
-    if (due.thread) expire(due.thread);
-    else fire(due.timer);
-    busy_since_ns = active_ns = real_ns();
-    return SCAN_PAUSE_NS_MIN;
+static int64_t after_progress(void) { return busy_since_ns = real_ns(), while_busy(); }
+
+/* After a stop, a thread is probably running, so a scan would be in vain. */
+static bool may_be_idle(void) {
+    const struct thread *one = find_thread(turn);
+    return !one || one->is_held;
 }
 
 /* RUN: lets all threads run until they are idle, and no wait is due. Returns how long to wait for an event. */
 static int64_t run(void) {
-    if (!are_idle(true)) return while_busy(SCAN_PAUSE_NS_MIN);
-    if (handle_events() || deliver_events()) return 0;
+    if (handle_events(WSTOPPED) && (busy_since_ns = real_ns(), !may_be_idle())) return while_busy();
+    if (!are_idle(is_any, true)) {
+        const struct thread *one = find_thread(turn);
+        if (one && one->state == 'D') reap_siblings(one->process);
+        return while_busy();
+    }
+    if (handle_events(WSTOPPED)) return 0;
+    turn = asker = 0;
+    for (struct thread *one = threads; one; one = one->next) one->is_settled = true;
+    struct thread *stale = first_stale();
+    if (stale) return asker = stale->id, stale->poll_phase = COLLECTS, resume(stale), after_progress();
+    if (reap() || deliver_events()) return doubt_all(), 0;
     struct due due = next_due(0);
     struct thread *held = next_held(false) ?: due.at_ns <= now_ns ? NULL : next_held(true);
-    turn = 0;
-    if (!stopped_at && held) return give_turn(held), busy_since_ns = real_ns(), SCAN_PAUSE_NS_MIN;
-    if (!stopped_at && due.at_ns <= now_ns) return expire_next(due);
+    if (!stopped_at && held) return give_turn(held), after_progress();
+    if (!stopped_at && due.at_ns <= now_ns) return due.thread ? expire(due.thread) : (fire(due.timer), doubt_all()), after_progress();
     reply(stopped_at == AT_POLL ? BEFORE_POLL : stopped_at ? BEFORE_POINT : has_traced_threads() ? IDLE : ENDED, 0);
     return NEVER;
-}
-
-/* PACE: a wait expires when all threads have been idle for its real length. This is for the time before a reply, when
- * the program may be waiting for the adapter. */
-static int64_t pace(void) {
-    struct due due = next_due(0);
-    bool has_monitor = has_sleeping_monitor(); /* It becomes due without an event. */
-    if (due.at_ns == NEVER && !has_monitor) return NEVER;
-    int64_t length_ns = has_monitor ? NEVER : until(due.at_ns, false), quiet_ns = real_ns() - active_ns;
-    int64_t first_look_ns = length_ns < PACE_PAUSE_NS ? length_ns : PACE_PAUSE_NS;
-    if (quiet_ns < first_look_ns) return first_look_ns - quiet_ns;
-    if (!are_idle(true)) return while_busy(PACE_PAUSE_NS);
-    if (handle_events()) return 0;
-    busy_since_ns = real_ns(), quiet_ns = busy_since_ns - active_ns;
-    int64_t left_ns = until((due = next_due(0)).at_ns, false) - quiet_ns;
-    return left_ns <= 0 ? expire_next(due) : has_monitor && left_ns > SCAN_PAUSE_NS_MAX ? SCAN_PAUSE_NS_MAX : left_ns;
 }
 
 /* A daemon gets its own process ids, which are then equal on all replicas. The first process only reaps orphans.
@@ -119,13 +112,13 @@ static void make_namespace(int skipped_count) {
 }
 
 int main(int count, char **arguments) {
-    if (count < 7) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS STORE...\n", stderr), 2;
-    control = atoi(arguments[1]), takes_turns = !strcmp(arguments[5], "turns"), store_paths = arguments + 7;
+    if (count < 6) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET SKIPPED_IDS STORE...\n", stderr), 2;
+    control = atoi(arguments[1]), store_paths = arguments + 6;
     int file = open(page_path = arguments[2], O_RDWR | O_CLOEXEC | O_NOFOLLOW);
     if (file < 0 || (page = mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) fail(page_path);
     close(file);
     shown_monotonic_ns = (void *)page + atol(arguments[3]), shown_wall_us = (void *)page + atol(arguments[4]);
-    if (takes_turns) make_namespace(atoi(arguments[6]));
+    make_namespace(atoi(arguments[5]));
     make_filter();
     struct rlimit files;
     getrlimit(RLIMIT_NOFILE, &files), files.rlim_cur = files.rlim_max, setrlimit(RLIMIT_NOFILE, &files);
@@ -134,9 +127,8 @@ int main(int count, char **arguments) {
     sigemptyset(&child), sigaddset(&child, SIGCHLD), sigprocmask(SIG_BLOCK, &child, NULL);
     struct pollfd sources[] = {{control, POLLIN}, {signalfd(-1, &child, SFD_NONBLOCK), POLLIN}};
     for (;;) {
-        /* After an event, a thread is probably running, so a scan would be in vain. */
-        bool is_active = handle_events(), has_goal = command.operation != HALT;
-        int64_t pause_ns = !has_goal ? NEVER : command.operation == PACE ? pace() : is_active ? SCAN_PAUSE_NS_MIN : run();
+        int64_t pause_ns = command.operation == RUN ? run() : NEVER;
+        if (command.operation != RUN && handle_events(WSTOPPED | WEXITED)) pause_ns = 0;
         struct timespec pause = {pause_ns / SECOND_NS, pause_ns % SECOND_NS};
         ppoll(sources, 2, pause_ns == NEVER ? NULL : &pause, NULL);
         if (sources[1].revents) read(sources[1].fd, &(struct signalfd_siginfo){0}, sizeof(struct signalfd_siginfo));

@@ -11,14 +11,23 @@ static int64_t failed_status; /* that of a process which has failed after a sign
 /* A sender outside the daemon's namespace has no id. */
 static void note_sender(struct thread *one) {
     siginfo_t info;
-    struct thread *first = takes_turns ? find_thread(one->process) : NULL;
+    struct thread *first = find_thread(one->process);
     if (first && !ptrace(PTRACE_GETSIGINFO, one->id, 0, &info) && (info.si_code == SI_USER || info.si_code == SI_TKILL) && !info.si_pid)
         first->given_signal = info.si_signo;
 }
 
-static void note_exit(const struct thread *one, int status) {
-    int code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
+static void note_exit(const struct thread *one, int code) {
     if (one->given_signal && code && code != 128 + one->given_signal) failed_status = code;
+}
+
+/* Returns the descriptor that a call reads or writes, or -1. */
+static int used_by(const struct user_regs_struct *call) {
+    switch (call->orig_rax) {
+    case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: case SYS_accept: case SYS_accept4:
+    case SYS_sendto: case SYS_sendmsg:
+        return call->rdi;
+    }
+    return written_by(call);
 }
 
 /* Returns whether the thread must be held, although it may have the turn. */
@@ -26,17 +35,21 @@ static bool on_call(struct thread *one) {
     struct user_regs_struct call;
     if (ptrace(PTRACE_GETREGS, one->id, 0, &call)) return false;
     bool is_repeated = one->is_restarting && one->entry.rip == call.rip && one->entry.rsp == call.rsp;
+    used_file = used_by(&call) < 0 ? (struct stat){0} : status_of(one, used_by(&call));
     bool is_answered = read_clock(one, &call) || use_timer(one, &call) || set_socket_timeout(one, &call) || use_watcher(one, &call);
     enum verdict verdict = is_answered ? CHANGED : is_direct(one, &call) ? begin_direct_call(&call) : PASSED;
     if (verdict == CHANGED) return ptrace(PTRACE_SETREGS, one->id, 0, &call), false;
-    one->entry = call, one->is_restarting = false, one->is_amended = verdict == AMENDED;
+    one->entry = call, one->is_restarting = one->is_rewound = false, one->is_amended = verdict == AMENDED;
     if (begin_wait(one, &call, is_repeated)) ptrace(PTRACE_SETREGS, one->id, 0, &call);
     if (creates_watcher(call.orig_rax)) ask_for_socket(&call), ptrace(PTRACE_SETREGS, one->id, 0, &call);
-    note_call(one);
-    one->is_in_call = takes_turns || one->is_waiting || one->is_amended || creates_timer(one->entry.orig_rax);
+    long number = one->entry.orig_rax;
+    if (number == SYS_listen || number == SYS_connect) stop_pacing(one, call.rdi);
+    one->is_in_call = one->is_amended || may_yield(&one->entry);
+    if (one->id != asker) note_call(one);
     if (one->id != turn) return false;
-    await_databases();
-    return stops_at_point(one);
+    await_others();
+    may_have_woken = number == SYS_fcntl || (one->is_in_call && !S_ISREG(used_file.st_mode));
+    return stops_at_point(one) || (number == SYS_fcntl && ++one->lock_count >= LOCKS_MAX);
 }
 
 /* Returns whether the thread gives up the turn. */
@@ -48,7 +61,7 @@ static bool on_end_of_call(struct thread *one) {
     if (amended != result) ptrace(PTRACE_POKEUSER, one->id, offsetof(struct user_regs_struct, rax), amended);
     if (one->is_waiting) end_wait(one, result);
     one->is_in_call = one->is_amended = false;
-    return takes_turns && has_yielded(one, result);
+    return !one->is_rewound && has_yielded(one, result);
 }
 
 static void on_exec(struct thread *one) {
@@ -58,13 +71,10 @@ static void on_exec(struct thread *one) {
     if (former) forget_thread(former); /* It has taken the id of the first thread. */
     if (turn == (pid_t)former_id) turn = last_turn = one->id;
     if (starting == one->id) starting = 0;
-    one->is_waiting = one->is_expiring = one->is_in_call = one->is_held = one->is_suspended = false;
+    one->is_waiting = one->is_expiring = one->is_in_call = one->is_held = one->is_suspended = one->is_rewound = false;
+    one->poll_phase = NO_POLL, doubt_all();
     delete_timers(one->process, 1 << POSIX_TIMER, -1), forget_timer_files(one->process, -1);
     begin_program(one);
-}
-
-static void on_child(struct thread *child, int event) {
-    if (child && event == PTRACE_EVENT_FORK && child->program.kept) number_of(child);
 }
 
 static void on_stop(struct thread *one, int event, int signal) {
@@ -75,7 +85,7 @@ static void on_stop(struct thread *one, int event, int signal) {
     case PTRACE_EVENT_SECCOMP: is_held = on_call(one); break;
     case PTRACE_EVENT_EXEC: on_exec(one); break;
     case PTRACE_EVENT_CLONE: case PTRACE_EVENT_FORK: case PTRACE_EVENT_VFORK:
-        if (!ptrace(PTRACE_GETEVENTMSG, one->id, 0, &child)) on_child(thread_of(child, true), event);
+        if (!ptrace(PTRACE_GETEVENTMSG, one->id, 0, &child)) thread_of(child, true);
         break;
     case PTRACE_EVENT_STOP:
         if (signal == SIGTRAP) break;
@@ -86,24 +96,47 @@ static void on_stop(struct thread *one, int event, int signal) {
         if (signal == END_OF_CALL) is_held = on_end_of_call(one);
         else one->signal = signal, note_signal(one, signal), note_sender(one);
     }
-    if (takes_turns && one->id != starting && (is_held || one->id != turn)) one->is_held = true;
-    else resume(one);
+    bool is_asking = one->id == asker && (one->is_rewound || (event == PTRACE_EVENT_SECCOMP && one->poll_phase));
+    if (one->id == starting || is_asking || (one->id == turn && !is_held)) resume(one);
+    else one->is_held = one->is_settled = true, one->is_hot = false;
 }
 
-/* Handles all stops and exits that have happened, and returns whether there were any. */
-static bool handle_events(void) {
+/* Handles one stop or exit of the chosen threads, and returns whether there was one. `kinds` are options of waitid(). */
+static bool handle_event(idtype_t choice, pid_t id, int kinds) {
+    siginfo_t info = {0};
+    if (waitid(choice, id, &info, kinds | __WALL | WNOHANG) || !(id = info.si_pid)) return false;
+    bool has_stopped = info.si_code == CLD_TRAPPED || info.si_code == CLD_STOPPED;
+    struct thread *one = has_stopped ? thread_of(id, true) : find_thread(id);
+    if (one && has_stopped) return one->is_hot = true, on_stop(one, info.si_status >> 8, info.si_status & 0xff), true;
+    if (one) note_exit(one, info.si_code == CLD_EXITED ? info.si_status : 128 + info.si_status), forget_thread(one);
+    delete_timers(id, 1 << ALARM | 1 << POSIX_TIMER, -1), forget_timer_files(id, -1);
+    return true;
+}
+
+/* Returns whether there were any. */
+static bool handle_events(int kinds) {
     enum { EVENTS_MAX = 1000 }; /* A busy program must not keep the commands waiting. */
-    int count = 0, status;
-    for (pid_t id; count < EVENTS_MAX && (id = waitpid(-1, &status, __WALL | WNOHANG)) > 0; count++) {
-        struct thread *one = WIFSTOPPED(status) ? thread_of(id, true) : find_thread(id);
-        if (one && WIFSTOPPED(status)) {
-            one->is_hot = true;
-            on_stop(one, status >> 16, WSTOPSIG(status));
-            continue;
-        }
-        if (one) note_exit(one, status), forget_thread(one);
-        delete_timers(id, 1 << ALARM | 1 << POSIX_TIMER, -1), forget_timer_files(id, -1);
-    }
-    if (count) active_ns = real_ns();
+    int count = 0;
+    while (count < EVENTS_MAX && handle_event(P_ALL, 0, kinds)) count++;
     return count;
+}
+
+/* An exec waits for this. */
+static void reap_siblings(pid_t process) {
+    for (struct thread *one = threads, *next; one; one = next) {
+        next = one->next;
+        if (one->process == process && one->id != process) handle_event(P_PID, one->id, WEXITED);
+    }
+}
+
+/* Reaps threads, and at most one process, whose parent then gets its signal. Returns whether there were any. */
+static bool reap(void) {
+    bool has_reaped = false;
+    for (struct thread *one = threads, *next; one; one = next) {
+        next = one->next;
+        if (one->is_traced && one->state == 'Z' && one->id != one->process) has_reaped |= handle_event(P_PID, one->id, WEXITED);
+    }
+    for (struct thread *one = threads; one; one = one->next)
+        if (one->is_traced && one->state == 'Z' && handle_event(P_PID, one->id, WEXITED)) return true;
+    return has_reaped;
 }

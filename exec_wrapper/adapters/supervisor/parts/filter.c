@@ -1,6 +1,6 @@
 /* The seccomp filter, which stops only the calls that the supervisor must see. A process installs it when it starts. */
 
-#define RULES_MAX 256
+#define RULES_MAX 384
 #define FUTEX_WAITV 449
 #define IO_URING_SETUP 425
 
@@ -9,12 +9,9 @@ static int rule_count;
 
 #define LOAD(offset) BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offset)
 #define ARGUMENT(number) LOAD(offsetof(struct seccomp_data, args) + 8 * (number))
-#define UPPER_HALF(number) LOAD(offsetof(struct seccomp_data, args) + 8 * (number) + 4)
 #define IF(test, value, then_skip, else_skip) BPF_JUMP(BPF_JMP | test | BPF_K, value, then_skip, else_skip)
 #define TRACE BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_TRACE)
 #define ALLOW BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW)
-#define IF_SET(number) ARGUMENT(number), IF(BPF_JEQ, 0, 0, 3), UPPER_HALF(number), IF(BPF_JEQ, 0, 0, 1), ALLOW, TRACE
-#define IF_POSITIVE(number) ARGUMENT(number), IF(BPF_JEQ, 0, 2, 0), IF(BPF_JSET, 1u << 31, 1, 0), TRACE, ALLOW
 
 /* The statements must end the filter for this call. */
 #define RULE(call, ...) do { \
@@ -33,7 +30,8 @@ static void make_filter(void) {
         SYS_epoll_pwait, SYS_epoll_pwait2, SYS_wait4, SYS_waitid, SYS_pause, SYS_rt_sigsuspend, SYS_rt_sigtimedwait,
         SYS_semop, SYS_semtimedop, SYS_msgrcv, SYS_flock, SYS_sched_yield, SYS_setsockopt, SYS_rename, SYS_renameat,
         SYS_renameat2, SYS_unlink, SYS_unlinkat, SYS_inotify_init, SYS_inotify_init1, SYS_inotify_add_watch,
-        SYS_inotify_rm_watch};
+        SYS_inotify_rm_watch, SYS_sendfile, SYS_splice, SYS_sendmmsg, SYS_recvmmsg, SYS_listen, SYS_kill, SYS_tkill,
+        SYS_tgkill, SYS_rt_sigqueueinfo, SYS_rt_tgsigqueueinfo, SYS_pidfd_send_signal};
     struct sock_filter start[] = {
         LOAD(offsetof(struct seccomp_data, arch)), IF(BPF_JEQ, AUDIT_ARCH_X86_64, 1, 0), ALLOW,
         LOAD(offsetof(struct seccomp_data, nr))};
@@ -52,22 +50,8 @@ static void make_filter(void) {
     RULE(FUTEX_WAITV, BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | ENOSYS));
     RULE(SYS_mmap, ARGUMENT(3), IF(BPF_JSET, MAP_SHARED, 0, 3), LOAD(offsetof(struct seccomp_data, instruction_pointer) + 4),
          IF(BPF_JGE, LIBRARIES_START >> 32, 1, 0), TRACE, ALLOW);
-    if (takes_turns) {
-        RULE(SYS_futex, ARGUMENT(1), BPF_STMT(BPF_ALU | BPF_AND | BPF_K, 127), IF(BPF_JEQ, FUTEX_WAKE, 0, 1), ALLOW, TRACE);
-        RULE(SYS_fcntl, ARGUMENT(1), IF(BPF_JEQ, F_SETLK, 1, 0), IF(BPF_JEQ, F_SETLKW, 0, 1), TRACE, ALLOW);
-        for (size_t at = 0; at < COUNT(of_turns); at++) RULE(of_turns[at], TRACE);
-    } else {
-        RULE(SYS_futex, ARGUMENT(1), BPF_STMT(BPF_ALU | BPF_AND | BPF_K, 127), IF(BPF_JEQ, FUTEX_WAIT, 2, 0),
-             IF(BPF_JEQ, FUTEX_WAIT_BITSET, 1, 0), ALLOW, IF_SET(3));
-        RULE(SYS_epoll_wait, IF_POSITIVE(3));
-        RULE(SYS_epoll_pwait, IF_POSITIVE(3));
-        RULE(SYS_poll, IF_POSITIVE(2));
-        RULE(SYS_epoll_pwait2, IF_SET(3));
-        RULE(SYS_ppoll, IF_SET(2));
-        RULE(SYS_select, IF_SET(4));
-        RULE(SYS_pselect6, IF_SET(4));
-        RULE(SYS_rt_sigtimedwait, IF_SET(2));
-        RULE(SYS_semtimedop, IF_SET(3));
-    }
+    RULE(SYS_futex, ARGUMENT(1), BPF_STMT(BPF_ALU | BPF_AND | BPF_K, 127), IF(BPF_JEQ, FUTEX_WAKE, 0, 1), ALLOW, TRACE);
+    RULE(SYS_fcntl, ARGUMENT(1), IF(BPF_JEQ, F_SETLK, 1, 0), IF(BPF_JEQ, F_SETLKW, 0, 1), TRACE, ALLOW);
+    for (size_t at = 0; at < COUNT(of_turns); at++) RULE(of_turns[at], TRACE);
     rules[rule_count++] = (struct sock_filter)ALLOW;
 }

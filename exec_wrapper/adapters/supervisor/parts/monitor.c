@@ -8,12 +8,13 @@
 #define POLLED_EVENTS 128    /* by the runtime, at once */
 #define WAKES_MAX 4          /* in a row; it takes a processor away at its second look */
 
-/* `call` is the text of /proc/PID/syscall. A thread without a processor waits for a note, or for the network. */
-static bool is_wait_of_scheduler(const char *call) {
-    long number = 0;
-    unsigned long operation = 0, value = 0;
-    sscanf(call, "%ld %*x %lx %lx", &number, &operation, &value);
-    return (number == SYS_epoll_pwait && value == POLLED_EVENTS) || (number == SYS_futex && operation == FUTEX_WAIT_PRIVATE && !value);
+/* Returns whether an idle thread has no processor of Go. It then waits for a note, or for the network. */
+static bool is_parked(const struct thread *one) {
+    const struct user_regs_struct *call = &one->entry;
+    if (one->is_suspended) return false;
+    if (one->is_held || one->state == 'Z') return true;
+    if (call->orig_rax == SYS_epoll_pwait) return one->is_in_call && call->rdx == POLLED_EVENTS;
+    return one->is_in_call && call->orig_rax == SYS_futex && call->rsi == FUTEX_WAIT_PRIVATE && !call->rdx;
 }
 
 static struct thread *monitor_of(pid_t process) {
@@ -35,16 +36,10 @@ static bool is_sleeping_monitor(const struct thread *one) {
     return one->is_monitor && one->is_waiting && one->entry.orig_rax == SYS_nanosleep;
 }
 
-static bool has_sleeping_monitor(void) {
-    struct thread *one = threads;
-    while (one && !is_sleeping_monitor(one)) one = one->next;
-    return one;
-}
-
 /* Returns when a thread's wait expires. For a monitor, this holds only while all threads are idle. */
 static int64_t deadline_of(const struct thread *one) {
     if (!is_sleeping_monitor(one)) return one->deadline_ns;
     struct thread *other = threads;
-    while (other && (other == one || other->process != one->process || other->is_parked)) other = other->next;
+    while (other && (other == one || other->process != one->process || is_parked(other))) other = other->next;
     return !other ? NEVER : one->wake_count < WAKES_MAX ? now_ns : one->deadline_ns;
 }

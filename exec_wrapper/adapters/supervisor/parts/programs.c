@@ -15,7 +15,7 @@ static struct program *program_of(struct thread *one) { return &(find_thread(one
 /* ---- The interface of the shim's agreed/ ---- */
 
 static bool in_request(void) { return __atomic_load_n(&page->generation, __ATOMIC_ACQUIRE); }
-static bool is_daemon(void) { return takes_turns; }
+static bool is_daemon(void) { return true; }
 static uint32_t program_hash(void) { return program_of(caller)->hash; }
 static int64_t shown_wait_ns(void) { return 0; }
 
@@ -202,18 +202,12 @@ static uint64_t *entry_in(uint64_t *auxiliary, uint64_t type) {
     return auxiliary;
 }
 
-static uint32_t number_of(struct thread *one) {
-    struct program *program = program_of(one);
-    if (program->numbered != one->process) program->number = in_request() && !takes_turns ? 1 + count(&page->process_count) : 0;
-    return program->numbered = one->process, program->number;
-}
-
 static void begin_program(struct thread *one) {
     enum { CODE_SEGMENT_64 = 0x33 };
     struct user_regs_struct start;
     const struct kept *kept = one->program.kept;
     caller = one, one->is_monitor = false, one->user_generation = 0;
-    one->program = (struct program){one->id, .number = one->program.number, .numbered = one->program.numbered};
+    one->program = (struct program){0};
     if (ptrace(PTRACE_GETREGS, one->id, 0, &start) || start.cs != CODE_SEGMENT_64 || !read_stack(start.rsp)) return;
     size_t head_count = *stack.words + 2, count = 0;
     while (stack.words[head_count + count]) count++;
@@ -233,7 +227,6 @@ static void begin_program(struct thread *one) {
         const char *name = *stack.words ? in_copy(stack.words[1]) : "";
         one->program.hash = hash_of_program(strrchr(name, '/') ? strrchr(name, '/') + 1 : name);
         one->program.kept = kept_in(environment);
-        number_of(one);
         entry = *vdso ? replace_vdso(vdso[1], start.rip) : 0;
     }
     /* Without the address of a vDSO, a program reads its clocks with system calls. */

@@ -5,12 +5,9 @@
 
 /* What a process runs; see programs.c. A child has that of its parent until its exec. */
 struct program {
-    pid_t loader;            /* the process that has executed it */
     const struct kept *kept; /* NULL unless it is direct */
     bool is_go;
-    uint32_t hash, number;
-    pid_t numbered;          /* the process that has that number, and keeps it at an exec */
-    uint64_t joined_generation;
+    uint32_t hash;
 };
 
 struct thread {
@@ -18,8 +15,9 @@ struct thread {
     int status_file;
     bool is_traced;
     bool is_hot;          /* it may have run since the last scan */
-    bool is_asleep;       /* at the last scan, and in a call that the supervisor can read */
-    long switch_count, run_ns;
+    bool is_settled;      /* nothing can have woken it since it was idle, so it needs no scan */
+    char state;           /* at the last scan, as in proc(5) */
+    long run_count;       /* see `read_run_count` */
     bool is_in_call;      /* the end of its system call will be reported */
     bool is_waiting, is_expiring, is_restarting;
     bool is_held;         /* it waits for its turn */
@@ -30,7 +28,10 @@ struct thread {
     bool is_cut;          /* it is held before a point, and comes after all others; see turns.c */
     bool has_slept;
     bool is_sending;      /* see `tick_for_message` */
-    int poll_count;       /* in this turn; see `has_yielded` */
+    int poll_count, lock_count; /* in this turn; see `has_yielded` */
+    enum { NO_POLL, SLEEPS, IS_STALE, COLLECTS } poll_phase; /* see polls.c */
+    bool is_rewound;      /* it is about to repeat its call */
+    char *sets;           /* those that it has given to select() */
     uint64_t poll_mark;
     int call_file, runs_file, stat_file;
     int given_signal;     /* the last that the adapter has sent to its process */
@@ -39,17 +40,16 @@ struct thread {
     bool is_amended;        /* its call has a result that `end_direct_call` must see */
     bool is_root;
     uint64_t user_generation; /* the request in which that was so */
-    bool is_monitor, is_parked; /* see monitor.c */
+    bool is_monitor; /* see monitor.c */
     int wake_count;
     struct thread *next;
 };
 
 static struct thread *threads; /* the oldest is first */
-static bool takes_turns;
+static pid_t turn;             /* the thread that may run; see turns.c */
 static int control; /* the socket for commands */
 static pid_t roots[ROOTS_MAX], listed_at_id;
 static int root_count;
-static int64_t active_ns; /* the real time at which a traced thread was last seen to run */
 
 static void fail(const char *what) {
     fprintf(stderr, "spare-supervisor: %s: %s\n", what, strerror(errno));
@@ -109,11 +109,28 @@ static struct thread *thread_of(pid_t id, bool is_traced) {
     return *place;
 }
 
+/* Call this when a signal may have been sent. SIGKILL wakes even a thread that is held. */
+static void doubt_all(void) {
+    for (struct thread *one = threads; one; one = one->next) one->is_settled = false;
+}
+
+static bool waits_for_futex(const struct thread *one) { return one->is_in_call && one->entry.orig_rax == SYS_futex; }
+
+/* Call this before a thread of the process runs. */
+static void doubt_reachable_from(pid_t process) {
+    for (struct thread *one = threads; one; one = one->next) {
+        bool is_private = waits_for_futex(one) && one->entry.rsi & FUTEX_PRIVATE_FLAG;
+        one->is_settled &= one->is_held || (is_private && one->process != process);
+    }
+}
+
 static void forget_thread(struct thread *one) {
     struct thread **place = &threads;
     while (*place != one) place = &(*place)->next;
     *place = one->next;
-    close(one->status_file), close(one->call_file), close(one->runs_file), close(one->stat_file), free(one);
+    if (one->is_traced) doubt_all();
+    close(one->status_file), close(one->call_file), close(one->runs_file), close(one->stat_file);
+    free(one->sets), free(one);
 }
 
 static bool read_memory(const struct thread *one, uint64_t address, void *data, size_t size) {
@@ -127,13 +144,22 @@ static long write_memory(const struct thread *one, uint64_t address, const void 
     return !address || process_vm_writev(one->id, &own, 1, &other, 1, 0) == (ssize_t)size ? 0 : -EFAULT;
 }
 
-/* Returns the inode of a descriptor that is a socket, or else 0. */
-static ino_t socket_of(const struct thread *one, int descriptor) {
+/* Returns the status of a descriptor, or zeros. */
+static struct stat status_of(const struct thread *one, int descriptor) {
     char path[64];
     struct stat status;
-    sprintf(path, "/proc/%d/task/%d/fd/%d", one->id, one->id, descriptor);
-    return !stat(path, &status) && S_ISSOCK(status.st_mode) ? status.st_ino : 0;
+    sprintf(path, "/proc/%d/fd/%d", one->id, descriptor);
+    return stat(path, &status) ? (struct stat){0} : status;
 }
+
+/* Returns the inode of a descriptor that is a socket, or else 0. */
+static ino_t socket_of(const struct thread *one, int descriptor) {
+    struct stat status = status_of(one, descriptor);
+    return S_ISSOCK(status.st_mode) ? status.st_ino : 0;
+}
+
+/* The file of the call that is being handled, if that reads or writes one. */
+static struct stat used_file;
 
 /* ---- Idleness ---- */
 
@@ -163,46 +189,49 @@ static pid_t watch_new_threads(void) {
     return last_id;
 }
 
-static bool is_wait_of_scheduler(const char *call);
-
-/* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
-static bool is_blocked(struct thread *one) {
-    /* Two small files tell whether it has slept on. They cost half of its status. Not every kernel keeps the second. */
-    const char *brief = strrchr(text_of(one->stat_file), ')');
-    char first_state = brief ? brief[2] : 0;
-    if (first_state == 'R' && one->is_traced) active_ns = real_ns();
-    if (first_state == 'R') return one->is_hot = true, false;
-    long run_ns = takes_turns ? 0 : atol(text_of(one->runs_file)); /* The order of a daemon's threads needs the full check. */
-    bool has_run = run_ns != one->run_ns;
-    if (first_state == 'S' && run_ns && !has_run && one->is_asleep && !one->is_hot && !one->is_expiring) return true;
-    const char *status = text_of(one->status_file), *state = strstr(status, "\nState:\t");
-    if (!state) return forget_thread(one), false;
-    long switch_count = number_in(status, "\nvoluntary_ctxt_switches:");
-    const char *states = one->is_suspended ? "DSZt" : one->is_held ? "t" : one->is_traced ? "SZ" : "ISTZ";
-    bool blocked = strchr(states, state[strlen("\nState:\t")]) && !one->is_expiring;
-    /* A call such as wait4() sets the state S before it looks for work. This file waits until the thread really sleeps. */
-    const char *call = blocked && state[strlen("\nState:\t")] == 'S' ? text_of(one->call_file) : NULL;
-    if (call) blocked = strncmp(call, "running", strlen("running"));
-    one->is_parked = call ? is_wait_of_scheduler(call) : !one->is_suspended;
-    one->is_hot = !blocked || has_run || switch_count != one->switch_count;
-    one->switch_count = switch_count, one->run_ns = run_ns, one->is_asleep = blocked && call && *call;
-    if (one->is_hot && one->is_traced) active_ns = real_ns();
-    return blocked;
+/* Returns a number that grows whenever the thread runs, or 0 if the kernel does not keep it. */
+static long read_run_count(const struct thread *one) {
+    char *rest;
+    long run_ns = strtol(text_of(one->runs_file), &rest, 10), count = (strtol(rest, &rest, 10), atol(rest));
+    return count ? run_ns + count : 0;
 }
+
+/* Returns whether a thread is blocked or stopped. It is hot afterwards if it has run since the last call. It may be
+ * forgotten. */
+static bool is_blocked(struct thread *one) {
+    if (one->is_settled && !one->is_hot) return true;
+    const char *brief = strrchr(text_of(one->stat_file), ')');
+    if (!brief) return forget_thread(one), false;
+    char state = brief[2];
+    if (state == 'Z' && one->state != 'Z' && one->is_traced) doubt_all();
+    one->state = state;
+    const char *states = one->is_suspended ? "DSZt" : one->is_held ? "Zt" : one->is_traced ? "SZt" : "ISTZ";
+    if (!strchr(states, state) || (one->is_expiring && state == 'S')) return one->is_hot = true, false;
+    if (one->is_held && state == 't') return one->is_hot = false, true;
+    if (waits_for_futex(one) && !one->is_hot && state == 'S') return true; /* Once woken, it would run until it stops. */
+    long count = read_run_count(one);
+    /* A call such as wait4() sets the state S before it looks for work. This file waits until the thread really sleeps. */
+    if (state == 'S' && (one->is_hot || !count) && !strncmp(text_of(one->call_file), "running", strlen("running")))
+        return one->is_hot = true, false;
+    if (!count) count = number_in(text_of(one->status_file), "\nvoluntary_ctxt_switches:");
+    one->is_hot = count != one->run_count, one->run_count = count;
+    return true;
+}
+
+static bool is_any(const struct thread *one) { return true; }
 
 /* One pass could miss a thread that wakes an earlier one and then blocks. So all must be unchanged since their last
  * scan. Those that have probably run are scanned once more before that pass. */
-static bool are_idle(bool includes_traced) {
+static bool are_idle(bool (*matters)(const struct thread *), bool includes_databases) {
     for (int attempt = 0; attempt < 4; attempt++) {
         bool has_changed = false;
+#define IS_INCLUDED(one) (one->is_traced ? matters(one) : includes_databases)
         for (struct thread *one = threads; one; one = one->next)
-            if (one->is_hot && (includes_traced || !one->is_traced) && !is_blocked(one)) return false;
-        pid_t last_id = watch_new_threads();
-        for (struct thread *one = threads; one; one = one->next) {
-            if (one->is_traced && !includes_traced) continue;
-            if (!is_blocked(one)) return false;
-            has_changed |= one->is_hot;
-        }
+            if (one->is_hot && IS_INCLUDED(one) && !is_blocked(one)) return false;
+        pid_t last_id = includes_databases ? watch_new_threads() : listed_at_id;
+        for (struct thread *one = threads; one; one = one->next)
+            if (IS_INCLUDED(one) && !is_blocked(one)) return false;
+        for (struct thread *one = threads; one; one = one->next) has_changed |= one->is_hot && IS_INCLUDED(one);
         if (!has_changed) return listed_at_id = last_id, true; /* During a fork, a list may lack the child. */
     }
     return false;

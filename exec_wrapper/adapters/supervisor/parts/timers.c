@@ -2,6 +2,7 @@
 
 #define SET_TICKS _IOW('T', 0, uint64_t) /* of a timerfd */
 #ifndef SYS_pidfd_getfd
+#define SYS_pidfd_send_signal 424
 #define SYS_pidfd_open 434
 #define SYS_pidfd_getfd 438
 #endif

@@ -1,8 +1,12 @@
-/* Turns make a daemon's threads run in the same order on all replicas.
+/* Turns make the threads run in the same order on all replicas.
  *
  * Only the thread with the turn runs. One that starts or wakes up is held. When all threads and the databases are
  * blocked or held, the next one by age gets the turn. A thread that has sent something continues only when the databases
  * are idle, so a reply has always arrived when the thread looks for it.
+ *
+ * The kernel continues a blocked call as soon as it is woken. So a thread that has read or written continues only when
+ * all other readers and writers are blocked again. For the same reason, a signal ends the turn, and a parent learns of
+ * an exit only between two turns. polls.c deals with the waits for several descriptors.
  *
  * No decision depends on real time, so a thread that computes keeps the turn until the adapter gives up on the run.
  *
@@ -10,10 +14,11 @@
  */
 
 #define MARK_BYTES_MAX 256
-#define POLLS_MAX 16 /* in one turn */
+#define POLLS_MAX 16  /* in one turn */
+#define LOCKS_MAX 256 /* likewise */
 
-static pid_t turn, last_turn;
-static bool has_sent;
+static pid_t last_turn;
+static bool has_sent, may_have_woken;
 static char **store_paths;
 static int64_t point_count, point_limit = NEVER;
 static int64_t busy_since_ns; /* the real time of the last progress; see `while_busy` */
@@ -22,13 +27,13 @@ static enum { NO_POINT, AT_POINT, AT_POLL } stopped_at;
 static void resume(struct thread *one) {
     ptrace(one->is_in_call ? PTRACE_SYSCALL : PTRACE_CONT, one->id, 0, one->signal);
     one->signal = one->is_held = false;
-    one->is_hot = true;
+    one->is_hot = true, one->is_settled = false;
 }
 
 static void give_turn(struct thread *one) {
-    turn = last_turn = one->id, one->poll_count = 0;
-    has_sent = one->is_in_call, one->is_cut = false; /* A call before which it was held may send something. */
-    resume(one);
+    turn = last_turn = one->id, one->poll_count = one->lock_count = 0;
+    has_sent = may_have_woken = one->is_cut || one->is_in_call, one->is_cut = false; /* A call before which it was held may send something. */
+    doubt_reachable_from(one->process), resume(one);
 }
 
 /* Returns the held thread that follows the last one with the turn. */
@@ -43,23 +48,56 @@ static struct thread *next_held(bool is_cut) {
  * empty: a descriptor may stay ready until another thread has run. */
 static bool has_yielded(struct thread *one, long result) {
     switch (one->entry.orig_rax) {
+    case SYS_kill: case SYS_tkill: case SYS_tgkill: case SYS_rt_sigqueueinfo: case SYS_rt_tgsigqueueinfo:
+    case SYS_pidfd_send_signal:
+        return doubt_all(), true;
     case SYS_sched_yield: case SYS_nanosleep: case SYS_clock_nanosleep: case SYS_wait4: case SYS_waitid:
     case SYS_epoll_wait: case SYS_epoll_pwait: case SYS_epoll_pwait2:
     case SYS_poll: case SYS_ppoll: case SYS_select: case SYS_pselect6:
         return result == 0 || ++one->poll_count >= POLLS_MAX;
     case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: case SYS_accept: case SYS_accept4: case SYS_flock:
-    case SYS_fcntl: case SYS_futex:
+    case SYS_futex:
         return (result == -EAGAIN || result == -ETIMEDOUT) && ++one->poll_count >= POLLS_MAX;
     }
     return false;
 }
 
-/* A command during a run means that the adapter has given up on it. */
-static void await_databases(void) {
+/* Returns whether the end of the call must be seen, because it may block or end the turn. */
+static bool may_yield(const struct user_regs_struct *call) {
+    switch (call->orig_rax) {
+    case SYS_fcntl: return (int)call->rsi != F_SETLK;
+    case SYS_rename: case SYS_renameat: case SYS_renameat2: case SYS_unlink: case SYS_unlinkat: case SYS_setsockopt:
+    case SYS_listen: case SYS_mmap: case SYS_mprotect: case SYS_clock_gettime:
+        return false;
+    }
+    return !S_ISREG(used_file.st_mode);
+}
+
+/* Returns whether a thread is blocked in a call whose result depends on the moment at which it wakes. */
+static bool is_exposed(const struct thread *one) {
+    if (one->is_held || one->id == turn || !one->is_in_call || one->poll_phase) return false;
+    switch (one->entry.orig_rax) {
+    case SYS_futex: case SYS_nanosleep: case SYS_clock_nanosleep: case SYS_pause: case SYS_rt_sigsuspend:
+    case SYS_rt_sigtimedwait: case SYS_wait4: case SYS_waitid:
+        return false;
+    }
+    return true;
+}
+
+/* Waits for those whom the last call may have woken. A command during a run means that the adapter has given up on it. */
+static void await_others(void) {
     enum { PAUSE_NS_MAX = 2000000 };
-    for (long pause_ns = 10000; has_sent && !are_idle(false); pause_ns += pause_ns < PAUSE_NS_MAX ? pause_ns / 8 : 0)
+    for (long pause_ns = 10000; (has_sent || may_have_woken) && !are_idle(is_exposed, has_sent);) {
         if (ppoll(&(struct pollfd){control, POLLIN}, 1, &(struct timespec){0, pause_ns}, NULL) > 0) break;
-    has_sent = false;
+        pause_ns += pause_ns < PAUSE_NS_MAX ? pause_ns / 8 : 0;
+    }
+    has_sent = may_have_woken = false;
+}
+
+/* Some algorithms spread a connection's packets over real time, even on loopback. Every kernel has this one. */
+static void stop_pacing(const struct thread *one, int descriptor) {
+    int file = borrow(one->process, descriptor);
+    setsockopt(file, IPPROTO_TCP, TCP_CONGESTION, "reno", strlen("reno")), close(file);
 }
 
 /* A cache, such as Python's bytecode, is filled on one replica and not on another. So only the stores count. */
@@ -86,9 +124,9 @@ static uint64_t mark_of(struct thread *one) {
     case SYS_renameat: case SYS_renameat2: case SYS_unlinkat:
         return may_be_in_store(one, call->rsi) ? call->rsp : 0;
     case SYS_writev: case SYS_sendmsg:
-        return socket_of(one, call->rdi) ? has_sent = true : 0;
+        return S_ISSOCK(used_file.st_mode) ? has_sent = true : 0;
     case SYS_write: case SYS_sendto:
-        if (!socket_of(one, call->rdi) || !read_memory(one, call->rsi, data, size)) return 0;
+        if (!S_ISSOCK(used_file.st_mode) || !read_memory(one, call->rsi, data, size)) return 0;
         for (unsigned at = 0; at < size; at++) /* Times and lengths vary. */
             if (data[at] >= 'A') mark = mark * 1099511628211 + data[at];
         return has_sent = true, mark | 1;

@@ -1,14 +1,9 @@
 /* System calls with a timeout. */
 
-#ifndef SYS_epoll_pwait2
-#define SYS_epoll_pwait2 441
-#endif
 #define SHORT_WAIT_NS 10000000 /* Python waits 5 ms at a time for its interpreter lock. */
 #define SOCKETS_MAX 256
-#define DESCRIPTORS_MAX 65536
-enum { RESTART_FIRST = -516, RESTART_UNLESS_HANDLED = -514, RESTART_LAST = -512 }; /* the kernel's ERESTART values */
 
-/* The values of SO_RCVTIMEO. Only with turns does the supervisor see the calls to which they apply. */
+/* The values of SO_RCVTIMEO. */
 static struct { ino_t inode; int64_t length_ns; pid_t process; int descriptor; } sockets[SOCKETS_MAX];
 static unsigned socket_count;
 
@@ -50,7 +45,7 @@ static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
         int length_ms = *place;
         return length_ms <= 0 ? -1 : (*place = -1, length_ms * 1000000LL);
     case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: case SYS_accept: case SYS_accept4:
-        known = socket_count ? timeout_of_socket(socket_of(one, call->rdi)) : NULL;
+        known = S_ISSOCK(used_file.st_mode) ? timeout_of_socket(used_file.st_ino) : NULL;
         return one->result = -EAGAIN, known ? *known : -1;
     case SYS_nanosleep: place = &call->rdi, is_sleep = true; break;
     case SYS_clock_nanosleep:
@@ -83,6 +78,7 @@ static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
 /* Returns whether the call was changed. One that the kernel repeats after a signal keeps its deadline. */
 static bool begin_wait(struct thread *one, struct user_regs_struct *call, bool is_repeated) {
     int64_t length_ns = take_timeout(one, call);
+    if (begin_poll(one, call, is_repeated) && length_ns < 0) length_ns = NEVER;
     if (length_ns < 0) return false;
     if (!is_repeated) one->deadline_ns = after(length_ns), one->length_ns = length_ns;
     return one->is_waiting = true;
@@ -91,21 +87,22 @@ static bool begin_wait(struct thread *one, struct user_regs_struct *call, bool i
 /* Some calls report how much of their timeout is left. */
 static void report_rest(struct thread *one, bool has_expired) {
     const struct user_regs_struct *call = &one->entry;
-    bool is_select = call->orig_rax == SYS_select || call->orig_rax == SYS_pselect6;
     bool is_relative = call->orig_rax == SYS_clock_nanosleep && !(call->rsi & TIMER_ABSTIME);
-    uint64_t address = is_select ? call->r8 : has_expired ? 0 : call->orig_rax == SYS_nanosleep ? call->rsi : is_relative ? call->r10 : 0;
+    uint64_t address = is_select(call->orig_rax) ? call->r8 : has_expired ? 0 : call->orig_rax == SYS_nanosleep ? call->rsi : is_relative ? call->r10 : 0;
     int64_t time[2];
     from_ns(has_expired ? 0 : until(one->deadline_ns, false), time, call->orig_rax == SYS_select ? 1000 : 1);
     write_memory(one, address, time, sizeof time);
     static const char no_descriptors[DESCRIPTORS_MAX / 8];
-    uint64_t sets[] = {call->rsi, call->rdx, call->r10}, size = ((uint32_t)call->rdi + 63ULL) / 64 * 8;
-    for (int at = 0; at < 3 && is_select && has_expired && size <= sizeof no_descriptors; at++)
-        write_memory(one, sets[at], no_descriptors, size);
+    uint64_t sets[] = {call->rsi, call->rdx, call->r10};
+    for (size_t at = 0; at < COUNT(sets) && is_select(call->orig_rax) && has_expired; at++)
+        write_memory(one, sets[at], no_descriptors, set_bytes(call));
 }
 
 /* Restores the call's arguments. If the supervisor has interrupted it, it gets the result of a timeout. */
 static void end_wait(struct thread *one, long result) {
     struct user_regs_struct call = one->entry;
+    if (repeats_poll(one, result)) return (void)(one->is_waiting = one->is_expiring = false);
+    one->poll_phase = NO_POLL;
     /* Under ptrace, even a signal that is ignored ends some calls with EINTR. */
     bool restarts = (RESTART_FIRST <= result && result <= RESTART_LAST) || result == -EINTR;
     bool has_expired = one->is_expiring && restarts;
@@ -120,6 +117,7 @@ static void end_wait(struct thread *one, long result) {
 
 /* After a handler, the next call from the same place is a new wait. */
 static void note_signal(struct thread *one, int signal) {
+    if (one->is_rewound) interrupt_poll(one);
     int file = one->is_restarting ? open_of(one->id, "status") : -1;
     if (file < 0) return;
     const char *caught = strstr(text_of(file), "SigCgt:");
@@ -128,7 +126,7 @@ static void note_signal(struct thread *one, int signal) {
 }
 
 static void expire(struct thread *one) {
-    one->is_expiring = one->is_hot = true;
+    one->is_expiring = one->is_hot = true, one->is_settled = false;
     ptrace(PTRACE_INTERRUPT, one->id, 0, 0);
 }
 
@@ -144,10 +142,4 @@ static struct due next_due(pid_t process) {
         if (one->deadline_ns < first.at_ns && (!process || one->process == process))
             first = (struct due){one->deadline_ns, NULL, one};
     return first;
-}
-
-/* A thread that keeps running may wait for one that asks for a lock at short intervals. The clock stays where it is. */
-static void expire_short_waits(void) {
-    for (struct thread *one = threads; one; one = one->next)
-        if (one->is_waiting && !one->is_held && !one->is_expiring && !one->is_monitor && one->length_ns <= SHORT_WAIT_NS) expire(one);
 }

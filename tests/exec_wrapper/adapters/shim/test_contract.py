@@ -6,12 +6,13 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryFile
 
 import pytest
 
-from exec_wrapper.adapters.http.launcher import spawn
+from exec_wrapper.adapters.http.launcher import become, spawn
 from exec_wrapper.adapters.shim import Shim
-from exec_wrapper.adapters.supervisor import START_NS, Supervisor, path_beside
+from exec_wrapper.adapters.supervisor import ENDED, Supervisor, path_beside
 from tests.exec_wrapper.adapters.http.conftest import USER
 from tests.exec_wrapper.adapters.shim.conftest import NOW_S, SEED
 from tests.needs import need, static_busybox
@@ -27,12 +28,16 @@ def supervised(
 ) -> str:
     shim = Shim(shim_library, place.with_name("run"), 0, stores)
     with closing(shim), shim.request(NOW_S * 1_000_000 + 250, seed):
-        shim.set_settled_clock(START_NS)
-        shim.reset_settled_time()
-        with closing(Supervisor(path_beside(shim_library), shim.settled_clocks, takes_turns=False)) as supervisor:
-            options = {"supervisor": supervisor, "stdout": subprocess.PIPE}
-            child = spawn(command, USER, shim.preloaded({}), str(place), **options)
-            output = child.communicate(timeout=120)[0].decode()
+        shim.set_run_time(shim.time_us)
+        with closing(Supervisor(path_beside(shim_library), shim.daemon_clocks)) as supervisor, TemporaryFile() as file:
+            child = spawn(
+                command, USER, shim.preloaded({}), str(place), confine=become, supervisor=supervisor, stdout=file
+            )
+            while (report := supervisor.run(lambda: None)).state != ENDED:
+                supervisor.skip_to(report.due_ns)
+            child.wait()
+            file.seek(0)
+            output = file.read().decode()
     assert child.returncode == 0
     return output
 
@@ -70,7 +75,7 @@ def test_both_ways_give_the_same_facts(shim_library: str, tmp_path: Path) -> Non
     assert shown["stat"] == shown["fstat"] == shown["fstatat"] == shown["through /proc"] != shown["lstat"]
     assert (shown["uname"], shown["processors"], shown["kill"]) == ("localhost 5.10.0", "1", "0")
     other = facts(shim_library, tmp_path, "-static", bytes(32))
-    assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom", "pid"}
+    assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom"}
 
 
 @pytest.mark.slow
@@ -86,7 +91,7 @@ def test_the_clock_ticks_when_something_gets_a_name_in_a_store(shim_library: str
     assert ticks == {call: 0 if call.startswith("no ") else 1000 for call in ticks}
 
 
-def test_a_static_program_can_be_signalled_by_its_agreed_id_after_an_exec(shim_library: str, tmp_path: Path) -> None:
+def test_a_static_program_can_be_signalled_by_its_id_after_an_exec(shim_library: str, tmp_path: Path) -> None:
     busybox, place = str(static_busybox()), tmp_path / "files"
     place.mkdir()
     script = f"{busybox} sh -c 'echo $$; exec {busybox} sleep 1000' | {{ read id; kill $id; echo $?; }}"
