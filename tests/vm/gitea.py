@@ -1,7 +1,6 @@
-"""Takes Gitea from a compose file through a rehearsal, a lie, a recovery, a restart and a restore. Prints its cost.
+"""Compares the CPU time of Gitea in a cell of containers with that of Gitea alone.
 
-As root: `python -m tests.vm.gitea PROGRAM [lxc|libvirt] [rehearsed|given]`. The last word says where the settings come
-from. Debian has no Gitea, so PROGRAM names a build with SQLite.
+As root: `python -m tests.vm.gitea PROGRAM`. Debian has no Gitea, so PROGRAM names a build with SQLite.
 """
 
 import json
@@ -9,10 +8,10 @@ import os
 import subprocess
 import sys
 import tarfile
+import time
 import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from statistics import quantiles
 from tempfile import TemporaryDirectory
@@ -21,46 +20,18 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.exchange import accepts_connections
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
-from replica_manager.deploy.machine.cell import config_text
 from replica_manager.deploy.machine.loopback_ports import free_port
-from replica_manager.services.rehearsal.applications import GITEA
-from tests.outside.servers import Endpoint
-from tests.vm.compose_cell import compose_cell
-from tests.vm.disturbances import survive_disturbances
-from tests.vm.gitea_client import ENVIRONMENT, HOOK_URL, Client, write_gitea
+from tests.vm.gitea_client import Client
+from tests.vm.kept_applications import gitea
 from tests.vm.probe_cell import ProbeCell
-from tests.vm.vm_cell import press_ctrl_c, require_equal_states, start_spare
-from tests.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import until
 
-REQUESTS, VISIT_REQUESTS, REHEARSED_REQUESTS, COST_ROUNDS = 500, 40, 30, 5
+VISIT_REQUESTS, COST_ROUNDS, IDLE_S = 40, 7, 30
 
 
 def new_client(port: int, work: Path, name: str) -> Client:
     (work / name).mkdir()
     return Client(port, work / name)
-
-
-def prepare(site: Path, hook_port: int, rehearses: bool) -> None:
-    rule = {"url": HOOK_URL, "methods": ["POST"], "kind": "deferred", "address": f"127.0.0.1:{hook_port}"}
-    with (site / "service.toml").open("a") as file:
-        file.write(config_text({"outside": [rule]} | ({} if rehearses else {"replies": {"framing": ["git"]}})))
-    # Under emulation, a push starts Gitea three times, as its hooks.
-    for name, old, new in (
-        ("service.toml", "settle_s =", "request_timeout_s = 280\nsettle_s ="),
-        ("spare.toml", "stall_max_ms = 120000", "stall_max_ms = 600000"),
-    )[: 0 if rehearses else None]:
-        (site / name).write_text((site / name).read_text().replace(old, new))
-    for options in ("--fix", "--require-ready") if rehearses else ():
-        log, port = site / "rehearsal.log", free_port()
-        words = ("service", "rehearse", str(site), "-c", f"{site}/spare.toml", "--listen", f"127.0.0.1:{port}", options)
-        with start_spare(log, *words) as process:
-            until(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None, "it listens", BOOT_TIMEOUT_S)  # noqa: B023
-            client = new_client(port, site.parent, options)
-            client.mix(REHEARSED_REQUESTS)
-            press_ctrl_c(process)
-            status = process.wait(2 * BOOT_TIMEOUT_S)
-        print(log.read_text(), flush=True)
-        assert status == 0
 
 
 @contextmanager
@@ -96,8 +67,8 @@ def alone(image: Path, site: Path, work: Path) -> Iterator[tuple[int, Callable[[
 def compare_cost(cell: ProbeCell, client: Client, baseline: Client, baseline_s: Callable[[], float]) -> None:
     """Both clients have the same seed, and so make the same requests."""
 
-    def replica_s() -> float:
-        return next(row["cpu_seconds"] for row in cell.ask(0)["domains"] if row["role"] == "active")
+    def domains_s() -> float:
+        return sum(row["cpu_seconds"] for server in range(2) for row in cell.ask(server)["domains"])
 
     def cost_ms(one: Client, used_s: Callable[[], float], action: Callable[[Client], object]) -> float:
         before_s, count = used_s(), one.counts["requests"]
@@ -109,47 +80,26 @@ def compare_cost(cell: ProbeCell, client: Client, baseline: Client, baseline_s: 
         ("pages", lambda one: [one.view_page() for _ in range(VISIT_REQUESTS)]),
     ):
         costs = [
-            (cost_ms(client, replica_s, action), cost_ms(baseline, baseline_s, action)) for _ in range(COST_ROUNDS)
+            (cost_ms(client, domains_s, action), cost_ms(baseline, baseline_s, action)) for _ in range(COST_ROUNDS)
         ]
-        ratios = " ".join(f"{one:.2f}" for one in quantiles(replica / plain for replica, plain in costs))
+        ratios = " ".join(f"{one:.2f}" for one in quantiles(wrapped / plain for wrapped, plain in costs))
         means = [sum(column) / COST_ROUNDS for column in zip(*costs, strict=True)]
-        print(f"{name}: {means[0]:.0f} ms in a replica, {means[1]:.0f} ms alone; quartiles of the ratio {ratios}")
+        print(f"{name}: {means[0]:.0f} ms in the domains, {means[1]:.0f} ms alone; quartiles of the ratio {ratios}")
+    before_s = domains_s()
+    time.sleep(IDLE_S)
+    print(f"an idle replica: {(domains_s() - before_s) / IDLE_S / 4:.1%} of a processor")
 
 
-def disturb(cell: ProbeCell, client: Client, hooks: Endpoint) -> None:
-    earlier = client.counts["requests"]
-    survive_disturbances(cell, lambda: client.mix(VISIT_REQUESTS))
-    client.check_all()
-    until(lambda: len(hooks.calls) >= len(client.hooked_titles), "all webhooks arrive")
-    disputes, backup = cell.events("request_disputed"), str(cell.file.with_name("backup.state"))
-    cell.spare("state", "export", backup)
-    cell.spare("restore", backup, "--fresh", "--yes")
-    client.mix(max(VISIT_REQUESTS, REQUESTS + earlier - client.counts["requests"]))
-    client.check_all()
-    require_equal_states(cell)
-    until(lambda: len(hooks.calls) >= len(client.hooked_titles), "all webhooks arrive")
-    titles = [json.loads(call.body)["issue"]["title"] for call in hooks.calls]
-    assert set(titles) == set(client.hooked_titles) != set(), (titles, client.hooked_titles)
-    disputes += [one for one in cell.events("request_disputed") if one not in disputes]
-    print(f"{dict(client.counts)}; {len(titles)} webhooks; {len(disputes)} dispute events, with those of the lie")
-    assert [one for one in disputes if one["data"]["dissenters"] != ["s1.g1"]] == []
-    assert cell.events("stray_change", "unsaved_work", "internal_error") == []
-
-
-def main(program: str, driver: str = "lxc", settings: str = "rehearsed") -> None:
-    rehearses = settings == "rehearsed"
-    with TemporaryDirectory(dir=PROJECT_ROOT / "var") as directory, Endpoint(Path(directory), tls=False) as hooks:
+def main(program: str) -> None:
+    with TemporaryDirectory(dir=PROJECT_ROOT / "var") as directory:
         work, catalog = Path(directory), Catalog(PROJECT_ROOT / "var" / "images")
         work.chmod(0o755)
-        image, site = write_gitea(Path(program), work / "app.tar"), work / f"gitea-{driver}"
-        services = {"web": {"ports": ["3000:3000"], "environment": ENVIRONMENT | ({} if rehearses else GITEA)}}
-        edit = partial(prepare, hook_port=hooks.server_port, rehearses=rehearses)
-        with compose_cell(site, catalog, image, services, driver, prepare=edit) as cell:
-            client = new_client(int(cell.config.gateway.address.rpartition(":")[2]), work, "client")
-            if driver == "lxc":
-                with alone(image, site, work) as (port, used_s):
-                    compare_cost(cell, client, new_client(port, work, "baseline"), used_s)
-            disturb(cell, client, hooks)
+        with (
+            gitea(Path(program), work, catalog) as (cell, _),
+            alone(work / "app.tar", work / "kept-gitea", work) as (port, used_s),
+        ):
+            client = new_client(int(cell.config.gateway.address.rpartition(":")[2]), work, "measured")
+            compare_cost(cell, client, new_client(port, work, "baseline"), used_s)
 
 
 if __name__ == "__main__":
