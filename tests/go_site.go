@@ -73,6 +73,16 @@ func count() {
 	counted.WriteString("+")
 }
 
+type sizes struct {
+	io.Writer
+	name int
+}
+
+func (to sizes) Write(data []byte) (int, error) {
+	fmt.Fprint(to.Writer, to.name, ":", len(data), " ")
+	return len(data), nil
+}
+
 var mapping []byte
 
 func answer(w io.Writer, path, argument string) {
@@ -148,6 +158,47 @@ func answer(w io.Writer, path, argument string) {
 			fmt.Fprint(w, <-order)
 		}
 		runtime.GC()
+	case "/select":
+		ready := make(chan int)
+		close(ready)
+		for range 64 {
+			select {
+			case <-ready:
+				fmt.Fprint(w, "a")
+			case <-ready:
+				fmt.Fprint(w, "b")
+			}
+		}
+	case "/garbage": // The collector decides when these goroutines yield, and which addresses they get.
+		keys, group := map[*[99]int]int{}, sync.WaitGroup{}
+		for at := range 4 {
+			group.Add(1)
+			go func() {
+				defer group.Done()
+				for round := range 20000 {
+					if key := new([99]int); round%5000 == 0 {
+						keys[key] = at
+						fmt.Fprint(w, at)
+					}
+				}
+			}()
+		}
+		group.Wait()
+		for _, at := range keys {
+			fmt.Fprint(w, at)
+		}
+	case "/pipes": // Shows the order and the pieces in which the output of several children arrives.
+		var group sync.WaitGroup
+		for at := range 4 {
+			group.Add(1)
+			go func() {
+				defer group.Done()
+				child := exec.Command("/bin/sh", "-c", "echo a; echo b >&2; echo c; head -c 200000 /dev/zero | cat")
+				child.Stdout, child.Stderr = sizes{w, at}, sizes{w, -at - 1}
+				child.Run()
+			}()
+		}
+		group.Wait()
 	case "/files":
 		file, _ := os.CreateTemp(notes, "file")
 		file.WriteString("text")
@@ -184,8 +235,6 @@ func answer(w io.Writer, path, argument string) {
 		w.Write(text)
 	case "/count":
 		count()
-	case "/remind":
-		add("reminder", "")
 	case "/mapped":
 		if mapping == nil {
 			file, _ := os.OpenFile(notes+"/mapped", os.O_RDWR|os.O_CREATE, 0o644)
@@ -249,17 +298,7 @@ func main() {
 			}
 		}
 	}()
-	go func() {
-		for range time.Tick(time.Hour) {
-			path := filepath.Join(notes, "reminder")
-			if status, err := os.Stat(path); err == nil && time.Since(status.ModTime()) > 7*24*time.Hour {
-				os.Remove(path)
-			}
-		}
-	}()
-	if os.Getenv("COUNTS_STARTS") != "" {
-		count()
-	}
+	count()
 	kind, address, _ := strings.Cut(os.Getenv("ADDRESS"), ":")
 	listener, err := net.Listen(kind, address)
 	if err != nil {

@@ -199,7 +199,7 @@ class Client:
 
         def is_current() -> bool:
             status, text = self.browse(path)
-            assert status == 200, path
+            assert status in (200, 303), path  # A repository that still counts as empty redirects to itself.
             return pages[path] in text
 
         until(is_current, f"Gitea's queues have updated {path}")

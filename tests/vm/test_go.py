@@ -12,19 +12,15 @@ from tests.containers.local_images import TOOLS, write_image
 from tests.go_releases import SITE, built
 from tests.vm.compose_cell import ask_gateway, compose_cell
 from tests.vm.disturbances import survive_disturbances
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS), pytest.mark.timeout(3600)]
 
 
 def rehearse(site: Path) -> None:
-    """The server's reminders are due only after a week, which is beyond the leaps of its clock."""
-
-    def report(path: str) -> str:
-        command = spare_command("service", "rehearse", "--no-trials", "--crawl", "3", "--path", path)
-        return subprocess.run(command, cwd=site, capture_output=True, text=True).stdout
-
-    assert "no divergences, no warnings; ready" in report("/save?note")
-    assert "scheduler-in-server" in report("/remind")
+    command = spare_command("service", "rehearse", "--no-trials", "--crawl", "3", "--path", "/save?note")
+    report = subprocess.run(command, cwd=site, capture_output=True, text=True).stdout
+    assert "no divergences, no warnings; ready" in report
 
 
 @pytest.mark.parametrize("driver", ["lxc", pytest.param("libvirt", marks=pytest.mark.release)])
@@ -36,11 +32,11 @@ def test_it_survives_a_lie_a_recovery_and_a_restart(directory: Path, catalog: Ca
     with compose_cell(work / "plain-go", catalog, image, {"web": web}, driver, prepare=rehearse) as cell:
 
         def visit() -> None:
-            for path in ("/clock", "/maps", "/goroutines", "/files"):
+            for path in ("/clock", "/maps", "/goroutines", "/files", "/select", "/pipes"):
                 ask_gateway(cell, path, "POST")
             saved.append(ask_gateway(cell, "/tokens").replace(" ", "-"))
             ask_gateway(cell, f"/save?{saved[-1]}", "POST")
-            assert ask_gateway(cell, "/saved").split() == saved
+            until(lambda: ask_gateway(cell, "/saved").split() == saved, "the timer has saved the note")
 
         survive_disturbances(cell, visit)
         assert len(set(saved)) == len(saved)

@@ -66,20 +66,16 @@ def prepare_programs(
     These are the `servers`, the programs that the description names, and all in a container.
 
     Raises:
-        StartFailed: a server cannot be patched.
+        StartFailed: one of the first two kinds cannot be patched, or a server is not kept.
     """
-    commands = [*description.commands, *(worker.command for worker in description.workers)]
-    wanted = {*servers, *(os.path.realpath(program_of(command)) for command in commands)}
-    container = description.container
-    has_virtual_clock = description.keeps_server
-    for name in [command.name for command in commands if is_go(program_of(command))]:
-        if not servers and not has_virtual_clock:
-            _notes.warning("warning: %s is a Go program, whose results differ between replicas", name)
     if servers and not description.keeps_server:
         raise StartFailed('a Go server is never idle by itself, so it cannot be replaceable; write server = "kept"')
-    wanted.update(os.path.realpath(program_of(daemon)) for daemon in description.daemons)
+    workers = (worker.command for worker in description.workers)
+    named: list[Process | Command] = [*description.commands, *workers, *description.daemons]
+    wanted = {*servers, *filter(is_go, (os.path.realpath(program_of(spec)) for spec in named))}
+    container = description.container
     has_daemons = bool(description.daemons or (container and container.runs_daemons and container.lasting))
-    if not (servers or has_daemons or has_virtual_clock):
+    if not (wanted or has_daemons or description.keeps_server):
         return description
     tree = Tree(container.root if container else "")
     programs: list[GoProgram] = []
@@ -90,10 +86,8 @@ def prepare_programs(
                 raise Unrecognized("is a part of the state, which the build must not change; move it out of there")
             programs.append(replace(_patch_file(path, shown), is_server=path in servers))
         except Unrecognized as error:
-            if path in servers:
-                raise StartFailed(f"the Go program {shown} {error}") from error
             if path in wanted:
-                _notes.warning("warning: the Go program %s %s, so its results may differ", shown, error)
+                raise StartFailed(f"the Go program {shown} {error}") from error
     for program in programs:
         digests = (program.path, program.release, program.original_digest[:12], program.digest[:12])
         _notes.warning("note: changed the generator in the image's copy of %s (%s), from SHA-256 %s to %s", *digests)

@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -29,6 +29,7 @@ from exec_wrapper.adapters.errors import (
     StartFailed,
     WorkerCrashed,
 )
+from exec_wrapper.adapters.go import commands as go_commands
 from exec_wrapper.adapters.go.preparation import obstacle, running_servers
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
@@ -56,9 +57,7 @@ _BARRIER_RETRY_S = 60.0
 """How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
 _UPSTREAM_RETRY_S = 300.0
 _START_LEAD_US = 1000
-_POLL_S, _QUIET_POLL_S = 0.02, 0.001
-_QUIET_SHARE, _QUIET_S_MIN = 0.1, 0.05
-"""The share of a request's timeout that `await_quiet` may use in all, and the least limit of one such wait."""
+_POLL_S = 0.02
 
 
 class Exits(Protocol):
@@ -74,6 +73,9 @@ class Exits(Protocol):
     def serve(self) -> int:
         """Handle all that has arrived, and then `check`. The result changes whenever something was handled."""
 
+    def silent(self) -> AbstractContextManager[object]:
+        """Answer nothing during the block."""
+
 
 class _NoExits:
     """A build or an offline command has no request, and the shim refuses the connections of a further lane."""
@@ -85,6 +87,9 @@ class _NoExits:
 
     def serve(self) -> int:
         return 0
+
+    def silent(self) -> AbstractContextManager[object]:
+        return nullcontext()
 
 
 class Service:
@@ -117,7 +122,6 @@ class Service:
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
-        self._quiet_left_s = 0.0
         self.tag = process_table.new_tag()
         self._paused: list[int] = []
         self.container: RunningContainer | None = None
@@ -213,12 +217,6 @@ class Service:
                 if is_late or isinstance(error, BarrierRejected):
                     raise StartFailed(f"the service has started, but its barrier probe fails: {error}") from error
             time.sleep(_POLL_S)
-
-    def await_quiet(self) -> None:
-        """Return when the application and its databases are idle. A request has a limit for all such waits."""
-        began_s = time.monotonic()
-        await_idle_start(self._starting_ids, _QUIET_POLL_S, max(self._quiet_left_s, _QUIET_S_MIN))
-        self._quiet_left_s -= time.monotonic() - began_s
 
     def becomes_idle(self, timeout_s: float) -> bool:
         """Return whether the application and its databases are idle at some moment within this time."""
@@ -451,15 +449,23 @@ class Service:
             RequestFailed: as `request` does.
         """
         deadline_s = time.monotonic() + command.timeout_ms / 1000
-        with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check:
+        with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check, ExitStack() as stack:
             stdin.write(text.encode())
             stdin.seek(0)
             streams: dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            supervisor = None
             try:
-                child = self.spawn(command, arguments, preload=True, tag=self.tag, **streams)
+                if go_commands.needs_supervisor(self._description, self.launcher.program(command)):
+                    awaited = [*self.awaited_processes(), *process_table.tagged(self.tag)]
+                    supervisor = stack.enter_context(go_commands.supervising(self._description, self.shim, awaited))
+                child = self.spawn(command, arguments, preload=True, tag=self.tag, supervisor=supervisor, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error
-            output = _await_command(child, deadline_s, output_bytes_max, check, self.exits.alarms)
+            limits = deadline_s, output_bytes_max, check
+            if supervisor:
+                output = go_commands.await_output(supervisor, child, self.shim, self.exits, *limits)
+            else:
+                output = _await_command(child, *limits, self.exits.alarms)
         if child.returncode < 0:
             raise WorkerCrashed(f"command {command.name!r} was killed by signal {-child.returncode}")
         lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
@@ -469,7 +475,6 @@ class Service:
     def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
         """Run the block as a request, and then wait until the service is idle. Yields the check for all waits."""
         disk, exits = DiskGuard(self._description), self.exits
-        self._quiet_left_s = self._description.request_timeout_ms / 1000 * _QUIET_SHARE
         late_work = LateWork(self.shim, self.tag, self._database_ids, exits.serve, self.container is None)
 
         def check() -> None:

@@ -123,9 +123,6 @@ class Upkeep:
         self.lanes = Lanes(description, self.service, self.state.stores.values(), self.lane_count)
         self.exits = ServiceExits(description, self.service.shim, self.lanes.refuse)
         self.service.exits = self.exits
-        self._has_go_server = any(program.is_server for program in description.go_programs)
-        if self._has_go_server:  # Goroutines often make several calls at once.
-            self.exits.serve_when(self.service.await_quiet)
         self.service.shim.set_file_times = self._set_file_times
         self.service.shim.stamp_mapped_writes = self._stamp_mapped_writes
 

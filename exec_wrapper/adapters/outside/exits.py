@@ -129,10 +129,6 @@ class ServiceExits:
             self._terminator.serve()
             self._has_parked = False
 
-    def serve_when(self, await_quiet: Callable[[], None]) -> None:
-        """See `Terminator.await_quiet`."""
-        self._terminator.await_quiet = await_quiet
-
     def check(self) -> None:
         if self._execution is not None and self._execution.stopped_at is not None:
             raise Parked

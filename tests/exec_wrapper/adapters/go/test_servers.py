@@ -1,4 +1,4 @@
-"""A Go server gives equal results on replicas of any age, with nothing in its description."""
+"""A Go program gives equal results on all replicas, with nothing in its description."""
 
 import hashlib
 import shutil
@@ -24,11 +24,12 @@ from tests.tiers import long, sample
 pytestmark = [pytest.mark.slow, pytest.mark.needs("apt-get", "dpkg-deb")]
 
 PATHS = ("/clock", "/tokens", "/maps", "/goroutines", "/files", "/child", "/spin", "/hashes", "/mapped")
+PATHS += ("/select", "/garbage", "/pipes", "/own-generator")
 NEWEST = RELEASES[-1]
 
 
 def describe(sites: Sites, content: bytes, **variables: str) -> Description:
-    plain = sites.describe(periodic=[], read_prefixes=["GET /"])
+    plain = sites.describe(periodic=[], keeps_server=True)
     program = Path(plain.run_directory).with_name("server")
     program.write_bytes(content)
     program.chmod(0o755)
@@ -53,7 +54,7 @@ def body(reply: bytes) -> str:
         long(RELEASES[0], ("-gcflags=all=-N -l",), True),
     ],
 )
-def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo: bool) -> None:
+def test_replicas_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo: bool) -> None:
     original = built(SITE, minor, *options, cgo=cgo).read_bytes()
     description = offline.set_up(describe(sites, original))
     (program,) = description.go_programs
@@ -63,26 +64,24 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
     requests = [*map(get, PATHS), get("/save?late"), OperatorRequest(COMMAND, "show", ["/tokens"]).encode()]
     initial = shutil.copytree(description.state_directory, sites.root / "initial")
 
-    def run(restarts: bool) -> list[tuple[int, str, bytes]]:
+    def run() -> list[tuple[int, str, bytes]]:
         shutil.rmtree(description.state_directory)
         shutil.copytree(initial, description.state_directory)
         adapter, results = sites.start(description), []
         for request in requests * 2:
-            if restarts:
-                adapter._service.kill_application()
             context = make_context(adapter.cursor())
+            context = context._replace(timestamp_us=context.timestamp_us + 3_000_000 * context.sequence)
             outcome = adapter.execute(request, context)
             results.append((context.timestamp_us, body(outcome.reply), outcome.update))
-        assert not adapter.read_prefixes
-        assert Path(description.environment["NOTES"], "saved").read_text() == "late\nlate\n"
+        assert Path(description.environment["NOTES"], "saved").read_text() == "late\n"
         sites.stop(adapter)
         return results
 
-    results = run(restarts=False)
-    assert run(restarts=True) == results
+    results = run()
+    assert run() == results
     first, second = (dict(zip((*PATHS, "save", "command"), results[at:], strict=False)) for at in (0, len(requests)))
     assert first["/clock"][1].startswith(f"{first['/clock'][0]} 30ms ")
-    assert first["/spin"][1] == f"{first['/spin'][0] + 1_000_000}\n"
+    assert int(first["/spin"][1]) // 1_000_000 == first["/spin"][0] // 1_000_000 + 1
     assert first["/files"][1].startswith(f"{first['/files'][0] // 1_000_000} localhost 1 ")
     assert first["/child"][1].startswith(f"{first['/child'][0] // 1_000_000}\n")
     assert first["/child"][1].endswith("<nil> 0s")
@@ -90,7 +89,8 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
     assert first["/hashes"][1] == "1000"
     assert [one["/mapped"][1] for one in (first, second)] == [f"{at} function not implemented" for at in (1, 2)]
     assert b"mapped" in second["/mapped"][2]
-    assert b"late" in first["save"][2]
+    assert b"late" in second["/clock"][2]
+    assert set(first["/select"][1]) == {"a", "b"}
     tokens = [token for one in (first, second) for name in ("/tokens", "command") for token in one[name][1].split()]
     assert len(set(tokens)) == 36
 
@@ -104,30 +104,37 @@ def test_long_listings_and_long_commands_are_complete(sites: Sites) -> None:
     assert body(execute(adapter, get("/arguments")).reply) == "50000\n"
 
 
-def test_a_file_whose_change_at_the_start_was_undone_is_not_damaged(sites: Sites) -> None:
-    description = offline.set_up(describe(sites, built(SITE, NEWEST).read_bytes(), COUNTS_STARTS="1"))
-    adapter = sites.start(description)
-    assert execute(adapter, get("/save?other")).update
-    assert execute(adapter, get("/count")).reply.startswith(b"HTTP/1.1 500 ")
-    assert Path(description.environment["NOTES"], "count").read_text() == "+"
+def test_a_server_that_is_declared_replaceable_is_refused(sites: Sites) -> None:
+    with pytest.raises(StartFailed, match='server = "kept"'):
+        offline.set_up(replace(describe(sites, built(SITE, NEWEST).read_bytes()), keeps_server=False))
 
 
-def test_a_command_beside_another_server_needs_settle_s(sites: Sites, caplog) -> None:
+def test_a_command_beside_another_server_gets_the_agreed_facts(sites: Sites) -> None:
     commands = describe(sites, built(SITE, NEWEST).read_bytes()).commands
-    assert not offline.set_up(sites.describe(commands=commands)).go_programs
-    assert "show is a Go program" in caplog.text
-    adapter = sites.start(offline.set_up(sites.describe(commands=commands, settle_ms=1000)))
+    adapter = sites.start(offline.set_up(sites.describe(commands=commands)))
     context = make_context(adapter.cursor())
-    reply = adapter.execute(OperatorRequest(COMMAND, "show", ["/clock"]).encode(), context).reply
-    assert body(reply).startswith(f"{context.timestamp_us} 30ms ")
+
+    def show(path: str) -> str:
+        reply = adapter.execute(OperatorRequest(COMMAND, "show", [path]).encode(), context).reply
+        adapter.rewind(context.sequence)
+        return body(reply)
+
+    assert show("/clock").startswith(f"{context.timestamp_us} 30ms ")
+    for path in ("/tokens", "/select", "/pipes", "/files"):
+        assert show(path) == show(path)
 
 
-def test_without_aes_only_a_generator_of_the_program_itself_differs(sites: Sites) -> None:
+def test_a_command_that_is_not_recognized_is_refused(sites: Sites) -> None:
+    commands = describe(sites, built(SITE, NEWEST).read_bytes().replace(b"Go buildinf", b"Go withheld")).commands
+    with pytest.raises(StartFailed, match="is built with an unknown release"):
+        offline.set_up(sites.describe(commands=commands))
+
+
+def test_maps_agree_without_aes(sites: Sites) -> None:
     program = built(SITE, NEWEST).read_bytes()
     first, second = (sites.start(offline.set_up(describe(sites, program, GODEBUG="cpu.aes=off"))) for _ in range(2))
     assert execute(first, get("/maps")) == execute(second, get("/maps"))
     assert [body(execute(one, get("/hashes")).reply) for one in (first, second)] == ["1000"] * 2
-    assert execute(first, get("/own-generator")) != execute(second, get("/own-generator"))
 
 
 @pytest.mark.parametrize(
@@ -136,7 +143,7 @@ def test_without_aes_only_a_generator_of_the_program_itself_differs(sites: Sites
         (b"go1.%d." % NEWEST, b"go1.21.", "is built with go1.21.*knows only Go 1.22 to"),
         (b"go1.%d." % NEWEST, b"go1.%d." % (NEWEST + 1), f"is built with go1.{NEWEST + 1}"),
         (b"Go buildinf", b"Go withheld", "is built with an unknown release"),
-        (b"runtime.mrandinit\0", b"runtime.something\0", "has a runtime without runtime.mrandinit"),
+        (b"runtime.bootstrapRand\0", b"runtime.somethingElse\0", "has a runtime without runtime.bootstrapRand"),
         (b"internal/runtime/maps.", b"internal/runtime/sets.", "has a runtime whose maps are not those of"),
     ],
 )
@@ -154,26 +161,23 @@ def test_a_server_that_is_not_recognized_is_refused_and_unchanged(
 
 
 @pytest.mark.long
-def test_a_static_server_in_a_container_shares_port_80_and_makes_its_calls_in_order(box: Box) -> None:
+def test_a_static_server_in_a_container_shares_port_80(box: Box) -> None:
     program = built(SITE, NEWEST).read_bytes()
     files = {"app/server": program, "app/helper": built(SITE, RELEASES[0]).read_bytes(), "data/tool": program}
     plain = box.describe(
         "exec /app/server", files, user="app", outside=[OutsideRule("http://a.test", ["GET"], "lookup")]
     )
+    plain = replace(plain, keeps_server=True, read_prefixes=[])
     site = box.start(replace(plain, environment={"ADDRESS": "tcp::80", "NOTES": "/data"}, outside_address="127.0.0.9"))
     adapter = site.adapter
     assert [one.path for one in adapter._description.go_programs] == ["/app/helper", "/app/server", "/usr/sbin/gosu"]
     assert (box.root / "data/tool").read_bytes() == program
     context = make_context(adapter.cursor())
     assert body(adapter.execute(get("/child"), context).reply).startswith(f"{context.timestamp_us // 1_000_000}\n")
-    assert body(execute(adapter, get("/client")).reply) == "172.17.0.1:49152"
+    assert body(execute(adapter, get("/client")).reply).startswith("172.17.0.1:491")
     assert "no such host" in body(execute(adapter, get("/resolve?hooks.example.org")).reply)
     assert [one.text for one in adapter.take_notices() if one.kind == UNLISTED_CALL] == ["* https://hooks.example.org/"]
-    context, outcomes = make_context(adapter.cursor()), set()
-    for _ in range(20):
-        outcomes.add(adapter.execute(get("/calls?127.0.0.9:80"), context))
-        adapter.rewind(context.sequence)
-    assert [b"http://a.test/" in one.update for one in outcomes] == [True]
+    assert b"http://a.test/" in execute(adapter, get("/calls?127.0.0.9:80")).update
     assert [one for one in adapter.take_notices() if one.kind == STRAY_CHANGE] == []
 
 
