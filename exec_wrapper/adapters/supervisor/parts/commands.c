@@ -63,7 +63,7 @@ static bool has_traced_threads(void) {
 /* Returns how long to wait for an event before the next look, while a thread is running. */
 static int64_t while_busy(void) {
     const struct thread *one = find_thread(turn);
-    int64_t pause_ns = (real_ns() - busy_since_ns) / 8;
+    int64_t pause_ns = (real_ns() - busy_since_ns) / 2;
     bool computes = one && !one->is_in_call && !one->is_held && !one->is_suspended && one->state != 'Z';
     return (computes ? SCAN_PAUSE_NS_BUSY : SCAN_PAUSE_NS_MIN) + (pause_ns < SCAN_PAUSE_NS_MAX ? pause_ns : SCAN_PAUSE_NS_MAX);
 }

@@ -45,10 +45,11 @@ static bool on_call(struct thread *one) {
     long number = one->entry.orig_rax;
     if (number == SYS_listen || number == SYS_connect) stop_pacing(one, call.rdi);
     one->is_in_call = one->is_amended || may_yield(&one->entry);
+    one->pipe = S_ISFIFO(used_file.st_mode) ? used_file.st_ino : 0;
     if (one->id != asker) note_call(one);
     if (one->id != turn) return false;
     await_others();
-    may_have_woken = number == SYS_fcntl || (one->is_in_call && !S_ISREG(used_file.st_mode));
+    may_have_woken = is_exchanging(one) && !S_ISREG(used_file.st_mode), last_pipe = one->pipe;
     return stops_at_point(one) || (number == SYS_fcntl && ++one->lock_count >= LOCKS_MAX);
 }
 

@@ -30,6 +30,7 @@ struct thread {
     bool is_sending;      /* see `tick_for_message` */
     int poll_count, lock_count; /* in this turn; see `has_yielded` */
     enum { NO_POLL, SLEEPS, IS_STALE, COLLECTS } poll_phase; /* see polls.c */
+    ino_t pipe;           /* the one that its call reads or writes, or else 0 */
     bool is_rewound;      /* it is about to repeat its call */
     char *sets;           /* those that it has given to select() */
     uint64_t poll_mark;

@@ -19,6 +19,7 @@
 
 static pid_t last_turn;
 static bool has_sent, may_have_woken;
+static ino_t last_pipe; /* that of the call which may have woken another */
 static char **store_paths;
 static int64_t point_count, point_limit = NEVER;
 static int64_t busy_since_ns; /* the real time of the last progress; see `while_busy` */
@@ -32,7 +33,8 @@ static void resume(struct thread *one) {
 
 static void give_turn(struct thread *one) {
     turn = last_turn = one->id, one->poll_count = one->lock_count = 0;
-    has_sent = may_have_woken = one->is_cut || one->is_in_call, one->is_cut = false; /* A call before which it was held may send something. */
+    has_sent = may_have_woken = one->is_cut || one->is_in_call, one->is_cut = false; /* A call before which it was held may send. */
+    last_pipe = one->pipe;
     doubt_reachable_from(one->process), resume(one);
 }
 
@@ -73,15 +75,19 @@ static bool may_yield(const struct user_regs_struct *call) {
     return !S_ISREG(used_file.st_mode);
 }
 
-/* Returns whether a thread is blocked in a call whose result depends on the moment at which it wakes. */
-static bool is_exposed(const struct thread *one) {
-    if (one->is_held || one->id == turn || !one->is_in_call || one->poll_phase) return false;
+/* Returns whether the thread's call takes or gives something, such as bytes or a lock, and does not only wait. */
+static bool is_exchanging(const struct thread *one) {
     switch (one->entry.orig_rax) {
     case SYS_futex: case SYS_nanosleep: case SYS_clock_nanosleep: case SYS_pause: case SYS_rt_sigsuspend:
-    case SYS_rt_sigtimedwait: case SYS_wait4: case SYS_waitid:
+    case SYS_rt_sigtimedwait: case SYS_wait4: case SYS_waitid: case SYS_poll: case SYS_ppoll:
         return false;
     }
-    return true;
+    return !is_select(one->entry.orig_rax) && !is_epoll(one->entry.orig_rax);
+}
+
+/* Returns whether the last call may have woken a thread whose result depends on the moment at which it continues. */
+static bool is_exposed(const struct thread *one) {
+    return !one->is_held && one->id != turn && one->is_in_call && one->pipe == last_pipe && is_exchanging(one);
 }
 
 /* Waits for those whom the last call may have woken. A command during a run means that the adapter has given up on it. */
@@ -89,7 +95,7 @@ static void await_others(void) {
     enum { PAUSE_NS_MAX = 2000000 };
     for (long pause_ns = 10000; (has_sent || may_have_woken) && !are_idle(is_exposed, has_sent);) {
         if (ppoll(&(struct pollfd){control, POLLIN}, 1, &(struct timespec){0, pause_ns}, NULL) > 0) break;
-        pause_ns += pause_ns < PAUSE_NS_MAX ? pause_ns / 8 : 0;
+        pause_ns += pause_ns < PAUSE_NS_MAX ? pause_ns / 4 : 0;
     }
     has_sent = may_have_woken = false;
 }
