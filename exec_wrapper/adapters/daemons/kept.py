@@ -262,7 +262,7 @@ class KeptDaemon:
                 continue
             earlier, served = served, exits.serve()
             woken, due_us = self._redis.wake() if self._redis else (0, 0)
-            if self._shim.has_sleeping_thread():  # A statement such as pg_sleep() looks idle.
+            if self._shim.has_sleeping_thread(self._upkeep.service.tag):  # A statement such as pg_sleep() looks idle.
                 time.sleep(_DATABASE_PAUSE_S)
             elif earlier == served and not woken:
                 due_ns = report.now_ns + (due_us - self._shim.time_us) * 1000 if due_us else NEVER

@@ -47,7 +47,7 @@ def supervising(description: Description, shim: Shim, awaited: Sequence[int]) ->
 def await_output(
     supervisor: Supervisor,
     child: "subprocess.Popen[bytes]",
-    shim: Shim,
+    is_database_asleep: Callable[[], bool],
     exits: Exits,
     deadline_s: float,
     bytes_max: int,
@@ -85,7 +85,7 @@ def await_output(
                 return pieces if size <= bytes_max else None
             check()
             served = exits.serve()
-            if shim.has_sleeping_thread():  # A statement such as pg_sleep() looks idle.
+            if is_database_asleep():  # A statement such as pg_sleep() looks idle.
                 time.sleep(_DATABASE_PAUSE_S)
             elif progress == (size, served):
                 length_ns = min(report.due_ns - report.now_ns, _STEP_NS)

@@ -463,7 +463,8 @@ class Service:
                 raise WorkerCrashed(str(error)) from error
             limits = deadline_s, output_bytes_max, check
             if supervisor:
-                output = go_commands.await_output(supervisor, child, self.shim, self.exits, *limits)
+                is_asleep = partial(self.shim.has_sleeping_thread, self.tag)
+                output = go_commands.await_output(supervisor, child, is_asleep, self.exits, *limits)
             else:
                 output = _await_command(child, *limits, self.exits.alarms)
         if child.returncode < 0:

@@ -22,6 +22,7 @@ from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint16, c_uint32, c_uint
 from pathlib import Path
 from typing import NamedTuple
 
+from exec_wrapper.adapters.http.process_table import has_tag
 from exec_wrapper.errors import UsageError
 
 SOURCE = Path(__file__).with_name("shim.c")
@@ -388,9 +389,10 @@ class Shim:
         """Set the wall clock of a supervised application to the time of the open request, or else to the real time."""
         self._page.settled_wall_us = self._page.time_us if self.is_open else time.time_ns() // 1000
 
-    def has_sleeping_thread(self) -> bool:
-        """Return whether a thread without a supervisor is in a timed wait that it began in the request."""
-        return any(self._memory[_SLEEPS]) and any(os.path.exists(f"/proc/{thread}") for thread in self.sleeps())
+    def has_sleeping_thread(self, ignored_tag: int) -> bool:
+        """Return whether a thread without a supervisor and this tag is in a timed wait that it began in the request."""
+        threads = self.sleeps() if any(self._memory[_SLEEPS]) else ()
+        return any(os.path.exists(f"/proc/{thread}") and not has_tag(thread, ignored_tag) for thread in threads)
 
     @property
     def time_us(self) -> int:
