@@ -20,6 +20,8 @@ LATE_REPLY = http.error_reply(
 STREAM = http.error_reply(501, "endless-reply", "A cell cannot pass an event stream on. Its changes were kept.")
 _CONNECT_S = 10.0
 _REMEMBERED_BYTES_MAX = 1 << 20
+_PIECE_BYTES = 60_000
+"""This fits into TCP's first window. How fast that grows depends on real time."""
 
 
 class _Late(Exception):
@@ -43,6 +45,8 @@ class ClientConnection(Connection):
         self._received = bytearray()
         """The beginning of the reply. A later run parses it again."""
         self._steps: Steps
+        for _ in output:
+            self._send_piece()
 
     def read_reply(self, steps: Steps, body_bytes_max: int) -> http.HttpReply:
         """Let the server work until its reply is complete. Whatever it replies or fails to reply, it lives on.
@@ -72,18 +76,40 @@ class ClientConnection(Connection):
             self._received += data
         return data
 
+    def _send(self) -> None:
+        """Only `_send_piece` sends."""
+
+    def _send_piece(self) -> bool:
+        """Return whether it has sent something."""
+        if not self._output:
+            return False
+        try:
+            rest = self._output[0][self._socket.send(self._output[0][:_PIECE_BYTES]) :]
+        except BlockingIOError:
+            return False
+        except OSError:
+            self._output.clear()
+            return False
+        self._output[:1] = [rest] if len(rest) else []
+        return True
+
     def _await_socket(self) -> None:
         steps, may_suspend = self._steps, len(self._received) <= _REMEMBERED_BYTES_MAX
         try:
-            while not self._is_ready(0):
-                if steps.work() and not self._is_ready(0) and not steps.wait(self._is_ready, may_suspend):
+            while not self._has_input():
+                if not steps.work() or self._has_input() or self._send_piece():
+                    continue
+                if not steps.wait(self._is_ready, may_suspend):
                     raise _Late
         except RequestFailed as error:
             raise _Failure(error) from error
 
-    def _is_ready(self, timeout_s: float) -> bool:
+    def _has_input(self) -> bool:
         with suppress(OSError):  # The server's kernel may hold bytes back until it has this acknowledgement.
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        return any(select.select([self._socket], [], [], 0))
+
+    def _is_ready(self, timeout_s: float) -> bool:
         return any(select.select([self._socket], [self._socket] if self._output else [], [], timeout_s))
 
 

@@ -1,0 +1,3 @@
+from tests.exec_wrapper.adapters.http.conftest import sites
+
+__all__ = ["sites"]
