@@ -117,7 +117,8 @@ def test_without_fix_a_setting_is_only_recommended(site: Path) -> None:
 def test_a_server_with_a_timer_is_kept_and_loses_its_lanes(site: Path) -> None:
     (site / "service.toml").write_text('reads = ["/"]\n' + SITE)
     status, report, changes = rehearse(site, "POST /note, POST /remind, GET /notes", "--fix", "--require-ready")
-    assert (status, changes, causes(report["fixed"])) == (0, {"server": "kept"}, ["not-replaceable"])
+    wanted = ["not-replaceable", "unfinished-work"]
+    assert (status, changes, causes(report["fixed"])) == (0, {"server": "kept"}, wanted)
     assert (report["server"], report["writes_without_request"]) == ("kept", 1)
     assert "reads" not in tomllib.loads((site / "service.toml").read_text())
 
