@@ -20,8 +20,8 @@ LATE_REPLY = http.error_reply(
 STREAM = http.error_reply(501, "endless-reply", "A cell cannot pass an event stream on. Its changes were kept.")
 _CONNECT_S = 10.0
 _REMEMBERED_BYTES_MAX = 1 << 20
-_PIECE_BYTES = 60_000
-"""This fits into TCP's first window. How fast that grows depends on real time."""
+_PIECE_BYTES = 30_000
+"""This is one packet, so a blocked reader cannot wake amid it. How TCP would split more depends on real time."""
 
 
 class _Late(Exception):
