@@ -158,13 +158,19 @@ def _check_nfs(service: ServiceDescription, nfs: Nfs, report: Report) -> None:
 
 def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:
     try:
-        section = load_toml(decode_text(read_limited(path)))["service"]
+        document = load_toml(decode_text(read_limited(path)))
+        section, mode = document["service"], document.get("cell", {}).get("mode", "spare")
         image = section["image"]
-    except OSError, ValueError, KeyError, TypeError:
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return  # The cell file is optional, and `spare cell check` reports its errors.
     if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
         message = f"this description builds the image `{service.name}`, but {path.name} names the image {image!r}"
         report.warning(("name",), message, f'write image = "{service.name}" under [service] in {path.name}')
+    # No error, so that a conversion still writes the file that needs the key.
+    if service.is_kept and (mode != "spare" or section.get("determinism") == "strict"):
+        message = 'the server is kept, and the cell refuses that without mode = "spare" and best-effort determinism'
+        advice = f'change {path.name}, or write server = "replaceable" if the server remembers nothing between requests'
+        report.warning(("server",), message, advice)
     if service.has_daemons and section.get("determinism") != "best-effort":
         message = "a replica that has just become active lacks the daemons, which strict voting takes for a fault"
         advice = f'write determinism = "best-effort" under [service] in {path.name}'
