@@ -224,9 +224,6 @@ class ServiceExits:
         """Report a mail or a call that came without a request, unless a parked request or a read has caused it."""
         if self._has_parked or self._refuse_reads():
             return
-        if self._shim.is_open and self._shim.names_writers:
-            self._notices.append(Notice(BACKGROUND_SKIPPED, "before a restart, a timer still had to " + attempt))
-            return
         moment = "during a warm-up" if self._shim.is_open else "between requests"
         text = REFUSED_ATTEMPT + f"{attempt} {moment}, which was refused"
         _logger.warning("%s", text)

@@ -165,7 +165,6 @@ class _Page(ctypes.Structure):
         ("local_calls", c_uint32),
         ("daemon", c_uint8),
         ("holds_pops", c_uint8),
-        ("names_writers", c_uint8),
         ("has_server_called", c_uint8),
         ("clock_reads", c_uint32),
         ("tick_count", c_uint32),
@@ -179,8 +178,6 @@ class _Page(ctypes.Structure):
         ("stray_pid", c_int32),
         ("stray_program", c_char * 32),
         ("alarms", _Sleep * 32),
-        ("settled_monotonic_ns", c_int64),
-        ("settled_wall_us", c_int64),
         ("daemon_monotonic_ns", c_int64),
         ("run_time_us", c_int64),
         ("lists_launches", c_uint8),
@@ -372,22 +369,9 @@ class Shim:
     # ── supervisors ──
 
     @property
-    def settled_clocks(self) -> tuple[str, int, int]:
-        """Where the application's supervisor keeps its clocks."""
-        return str(self._path), _Page.settled_monotonic_ns.offset, _Page.settled_wall_us.offset
-
-    @property
     def daemon_clocks(self) -> tuple[str, int, int]:
-        """Where a daemon's supervisor keeps them. The databases follow that wall clock."""
+        """Where a supervisor keeps its clocks. The databases follow that wall clock."""
         return str(self._path), _Page.daemon_monotonic_ns.offset, _Page.time_us.offset
-
-    def set_settled_clock(self, monotonic_ns: int) -> None:
-        """Say where the clock of a new supervisor of the application starts."""
-        self._page.settled_monotonic_ns = monotonic_ns
-
-    def reset_settled_time(self) -> None:
-        """Set the wall clock of a supervised application to the time of the open request, or else to the real time."""
-        self._page.settled_wall_us = self._page.time_us if self.is_open else time.time_ns() // 1000
 
     def has_sleeping_thread(self, ignored_tag: int) -> bool:
         """Return whether a thread without a supervisor and this tag is in a timed wait that it began in the request."""
@@ -421,15 +405,6 @@ class Shim:
     def has_server_called(self) -> bool:
         """Whether another process than that daemon has begun a mail or a call."""
         return bool(self._page.has_server_called)
-
-    @property
-    def names_writers(self) -> bool:
-        """Whether `name_writers` was called in the open request."""
-        return bool(self._page.names_writers)
-
-    def name_writers(self) -> None:
-        """Have `take_stray_writer` name whatever writes during the open request."""
-        self._page.names_writers = True
 
     def list_launches(self) -> None:
         """Have every process of a container list how it was started; see preload/parking.c."""
@@ -507,7 +482,6 @@ class Shim:
         The streams start again, so what the service has drawn so far, for example for TLS, does not shift later draws.
         """
         ctypes.memset(self._page.draws, 0, _Page.draws.size)
-        self._page.settled_wall_us += max(timestamp_us - self._page.time_us, 0)
         self._page.start_time_us = max(timestamp_us, self._page.start_time_us)
         self._publish(max(timestamp_us, self._page.time_us), seed)
 

@@ -52,7 +52,6 @@ struct shared_page {
     uint32_t local_calls;         /* connections of a daemon that may lead to the application */
     uint8_t daemon;               /* the number of the one that runs in this request, from 1 */
     uint8_t holds_pops;           /* for the relay of Redis: that daemon is to take no further job */
-    uint8_t names_writers;        /* every write is reported like a stray one */
     uint8_t has_server_called;    /* in its run, another process has begun a mail or a call */
     uint32_t clock_reads;         /* through the supervisor's vDSO */
     uint32_t tick_count;          /* see ticks.c */
@@ -67,7 +66,7 @@ struct shared_page {
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
     struct sleep alarms[ALARM_SLOTS]; /* see `list_alarm`; a process id selects its entry */
-    int64_t settled_monotonic_ns, settled_wall_us, daemon_monotonic_ns; /* the supervisors' clocks; see clocks.c */
+    int64_t daemon_monotonic_ns;                               /* the supervisor's clock; see clocks.c */
     int64_t run_time_us;                                       /* the agreed time of a daemon's run; see files.c */
     uint8_t lists_launches;                                    /* see parking.c */
     struct parked { uint64_t digest, mark, exits; } parked[PARKED_MAX];

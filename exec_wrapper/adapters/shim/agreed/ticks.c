@@ -10,7 +10,6 @@
 static void tick(void) {
     count(&page->tick_count);
     __atomic_fetch_add(&page->time_us, 1, __ATOMIC_SEQ_CST);
-    __atomic_fetch_add(&page->settled_wall_us, 1, __ATOMIC_SEQ_CST);
 }
 
 /* SQLite creates its log and the index only if no connection has the database open. */

@@ -25,7 +25,7 @@ static bool bypasses_shim(const char *path) {
 
 /* With `searches`, the name is looked up as execvp(3) does. */
 static bool needs_confinement(const char *name, bool searches) {
-    if (process.mode || !guards_files()) return false;
+    if (is_daemon() || !guards_files()) return false;
     if (!searches || strchr(name, '/')) return bypasses_shim(name);
     char path[PATH_MAX];
     for (const char *directory = getenv("PATH") ?: "/bin:/usr/bin", *end;; directory = end + 1) {

@@ -15,7 +15,7 @@
 #define SPIN_DOUBLINGS_MAX 10 /* up to 1 ms for each step, which is about the real time of that many reads */
 #define DAEMON_SPIN_READS 4096 /* since its last wait, from any call site; then a step follows every 256 reads */
 #define DAEMON_MONOTONIC_SPIN_READS (1 << 21) /* V8 times its own work, with a number of reads that varies */
-#define MODE_QUESTION 0x5350   /* only a supervisor knows this timer, and returns the mode */
+#define MODE_QUESTION 0x5350   /* only a supervisor knows this timer */
 
 enum clock_kind { WALL, MONOTONIC, CPU };
 
@@ -31,15 +31,13 @@ static enum clock_kind kind_of(clockid_t clock) {
 
 static void find_supervisor(void) {
     int saved = errno;
-    long mode = REAL(syscall)(SYS_getitimer, MODE_QUESTION, NULL);
-    process.mode = mode > 0 ? mode : UNSUPERVISED;
+    process.is_daemon = REAL(syscall)(SYS_getitimer, MODE_QUESTION, NULL) > 0;
     errno = saved;
 }
 
 /* The clock against which the kernel, or else the supervisor, measures a deadline. */
 static int64_t real_ns(clockid_t clock) {
-    if (process.mode == DAEMON) return clock == CLOCK_REALTIME ? page->time_us * 1000 : page->daemon_monotonic_ns;
-    if (process.mode) return clock == CLOCK_REALTIME ? page->settled_wall_us * 1000 : page->settled_monotonic_ns;
+    if (is_daemon()) return clock == CLOCK_REALTIME ? page->time_us * 1000 : page->daemon_monotonic_ns;
     struct timespec now;
     REAL(clock_gettime)(clock, &now);
     return to_ns(&now);
@@ -54,7 +52,7 @@ static int64_t advance_to(int64_t ns) {
     return known;
 }
 
-static int64_t monotonic_ns(void) { return advance_to(!process.mode && in_request() ? 0 : real_ns(CLOCK_MONOTONIC)); }
+static int64_t monotonic_ns(void) { return advance_to(!is_daemon() && in_request() ? 0 : real_ns(CLOCK_MONOTONIC)); }
 
 /* Call this before the process joins a request. */
 static void stop_monotonic_clock(void) { advance_to(real_ns(CLOCK_MONOTONIC)); }
@@ -82,15 +80,15 @@ static void end_busy_wait(const void *reader, enum clock_kind kind) {
 /* The steps of a busy wait are forgotten at the next run. A daemon's clock then stands still, and does not go back. */
 static int64_t supervised_wall_ns(void) {
     int64_t wall_ns = real_ns(CLOCK_REALTIME) + self.ticks_ns, back_ns = self.last_wall_ns - wall_ns;
-    return process.mode == DAEMON && 0 < back_ns && back_ns < 3600 * SECOND_NS ? self.last_wall_ns : wall_ns;
+    return 0 < back_ns && back_ns < 3600 * SECOND_NS ? self.last_wall_ns : wall_ns;
 }
 
 static int read_clock(clockid_t clock, struct timespec *time, const void *reader) {
     enum clock_kind kind = kind_of(clock);
     if (given_time_us && kind == WALL) return *time = from_ns(*given_time_us * 1000), 0;
-    bool is_member = (kind == WALL ? in_request() : in_application()) || (process.mode && kind != CPU);
+    bool is_member = (kind == WALL ? in_request() : in_application()) || (is_daemon() && kind != CPU);
     if (is_member) end_busy_wait(reader, kind);
-    if (kind == WALL) self.last_wall_ns = process.mode ? supervised_wall_ns() : is_member ? agreed_wall_ns() : 0;
+    if (kind == WALL) self.last_wall_ns = is_daemon() ? supervised_wall_ns() : is_member ? agreed_wall_ns() : 0;
     if (!(kind == MONOTONIC ? is_application() : is_member)) return REAL(clock_gettime)(clock, time);
     *time = from_ns(kind == WALL ? self.last_wall_ns : kind == MONOTONIC ? monotonic_ns() : self.ticks_ns);
     return 0;

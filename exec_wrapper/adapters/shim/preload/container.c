@@ -125,7 +125,7 @@ static void enter_container(void) {
     const char *kept = getenv("SPARE_SHIM_KEEPS"), *port = getenv("SPARE_SHIM_PORT"), *path = getenv("SPARE_SHIM_LAUNCH");
     if (!kept || !port || !path || !read_kept(&container.kept, kept)) return;
     container.port = htons(atoi(port)), container.launch_path = strdup(path);
-    if (process.mode == DAEMON || (open_generation() && !page->parked->digest)) return;
+    if (is_daemon() || (open_generation() && !page->parked->digest)) return;
     /* musl passes no arguments to a constructor, but they lie one after the other, beginning with the program's name. */
     char *copy = malloc(COMMAND_BYTES_MAX), *command = program_invocation_name;
     int fd = REAL(open)("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);

@@ -13,7 +13,7 @@ static void join(void) {
     if (is_database) {
         if (generation && generation != self.generation) reseed_postgresql();
         enter(generation); /* Each statement starts at the agreed time, however long the previous one waited. */
-    } else if (generation && generation != process.generation && process.mode != DAEMON) {
+    } else if (generation && generation != process.generation && !is_daemon()) {
         stop_monotonic_clock();
         if (!process.is_synchronous) page->may_have_loop = true;
         if (__atomic_exchange_n(&process.generation, generation, __ATOMIC_SEQ_CST) == generation) return;
@@ -55,7 +55,7 @@ static void begin_accept(void) {
 }
 
 static int accepted(int fd) {
-    if (fd < 0 || is_database || process.mode == DAEMON) return fd;
+    if (fd < 0 || is_database || is_daemon()) return fd;
     join();
     if (page) __atomic_store_n(&page->idle_acceptor, 0, __ATOMIC_SEQ_CST);
     if (in_request() && !has_accepted()) {

@@ -41,7 +41,7 @@ static struct {
     int64_t monotonic_ns;     /* the highest value that any of its threads has seen */
     uint32_t program_hash, number;
     bool is_synchronous;      /* see hooks.c */
-    enum { UNSUPERVISED, SETTLED, DAEMON } mode;
+    bool is_daemon;           /* it runs under a supervisor, as a kept server does too */
 } process;
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
@@ -78,17 +78,17 @@ static void enter(uint64_t generation) {
  * Under a supervisor, a process runs only for the open request, even if it has not joined. */
 static bool in_request(void) {
     uint64_t generation = open_generation();
-    if (generation && generation != process.generation && !is_database && !process.mode) join_if_helper(generation);
-    if (!generation || (!process.mode && generation != (is_database ? self.generation : process.generation))) return false;
+    if (generation && generation != process.generation && !is_database && !is_daemon()) join_if_helper(generation);
+    if (!generation || (!is_daemon() && generation != (is_database ? self.generation : process.generation))) return false;
     if (self.generation != generation) enter(generation);
     return true;
 }
-static bool is_daemon(void) { return process.mode == DAEMON; }
+static bool is_daemon(void) { return process.is_daemon; }
 static bool is_root(void) { return in_request() ? self.is_root : !geteuid(); }
 static uint32_t program_hash(void) { return process.program_hash; }
 static bool is_application(void) { return page && !is_database; }
 static bool in_application(void) { return !is_database && in_request(); }
-static bool has_joined(void) { return in_application() && process.generation == self.generation && process.mode != DAEMON; }
+static bool has_joined(void) { return in_application() && process.generation == self.generation && !is_daemon(); }
 static bool is_ordered_start(void) { return page->pid_offset == UINT32_MAX; } /* Its processes outlive it. */
 static bool has_accepted(void) { return self.accepted_generation && self.accepted_generation == open_generation(); }
 

@@ -56,7 +56,7 @@ ssize_t read(int fd, void *data, size_t size) {
     ssize_t result = REAL(read)(fd, data, size);
     if (result <= 0 || !open_generation()) return result;
     if (in_request() && (size_t)result == size && is_random_device(fd)) return draw(data, size);
-    if (!is_database && process.mode != DAEMON && !has_joined() && is_named_socket(fd)) join();
+    if (!is_database && !is_daemon() && !has_joined() && is_named_socket(fd)) join();
     return result;
 }
 

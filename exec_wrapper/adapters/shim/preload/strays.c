@@ -1,6 +1,6 @@
 /* Names the process that changes a store between requests. The stores find every change themselves. */
 
-static bool is_stray(void) { return is_application() && (!open_generation() || page->names_writers); }
+static bool is_stray(void) { return is_application() && !open_generation(); }
 
 /* A copy, because the C library's name points into the arguments, which many servers overwrite with a title. */
 static char program_name[sizeof page->stray_program];

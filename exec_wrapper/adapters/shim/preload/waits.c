@@ -38,7 +38,7 @@ static bool is_in_statement(const struct wait *wait) {
 static bool awaits_connection(const struct wait *wait) { return wait->kind == FOR_EVENTS && has_accepted(); }
 
 static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
-    if (process.mode) return (struct wait){kind, length_ns ? -1 : 0};
+    if (is_daemon()) return (struct wait){kind, length_ns ? -1 : 0};
     struct wait wait = {kind, length_ns, .generation = in_request() ? self.generation : 0};
     if (length_ns <= 0) return wait;
     if (is_application()) wait.start_ns = monotonic_ns();
@@ -48,14 +48,14 @@ static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
 }
 
 static bool is_wall_time(const struct timespec *deadline) {
-    if (process.mode) return llabs(to_ns(deadline) - real_ns(CLOCK_REALTIME)) < llabs(to_ns(deadline) - monotonic_ns());
+    if (is_daemon()) return llabs(to_ns(deadline) - real_ns(CLOCK_REALTIME)) < llabs(to_ns(deadline) - monotonic_ns());
     return deadline->tv_sec >= WALL_DEADLINE_MIN_S;
 }
 
 /* The caller has computed the deadline from the shim's clocks, so convert it to real time. */
 static struct wait begin_wait_until(enum wait_kind kind, const struct timespec *deadline) {
     bool is_wall = is_wall_time(deadline);
-    if (process.mode) {
+    if (is_daemon()) {
         int64_t ahead_ns = is_wall ? self.ticks_ns : monotonic_ns() - real_ns(CLOCK_MONOTONIC);
         return (struct wait){kind, -1, .deadline = from_ns(to_ns(deadline) > ahead_ns ? to_ns(deadline) - ahead_ns : 0)};
     }
@@ -76,7 +76,7 @@ static void count_empty_wait(void) {
 static void end_wait(const struct wait *wait, bool has_expired) {
     if (wait->sleep) __sync_bool_compare_and_swap(&wait->sleep->thread, wait->thread, 0);
     if (!wait->length_ns && has_expired) count_empty_wait();
-    if (process.mode && wait->length_ns) self.read_count = self.monotonic_read_count = 0;
+    if (is_daemon() && wait->length_ns) self.read_count = self.monotonic_read_count = 0;
     if (wait->length_ns <= 0 || !page) return;
     bool is_same_request = in_request() && wait->generation == self.generation;
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;
@@ -170,7 +170,7 @@ int sigtimedwait(const sigset_t *signals, siginfo_t *signal, const struct timesp
 
 /* An alarm ends a wait that has no timeout. It may be older than the request. */
 static void list_alarm(int64_t length_ns, bool repeats) {
-    if (!is_application() || process.mode) return;
+    if (!is_application() || is_daemon()) return;
     pid_t id = REAL(getpid)();
     struct sleep *own = &page->alarms[id % ALARM_SLOTS];
     if (length_ns) *own = (struct sleep){id, repeats ? INT64_MAX : real_ns(CLOCK_MONOTONIC) + length_ns};

@@ -50,7 +50,7 @@ static bool answer_draw(struct user_regs_struct *call, uint32_t stream, uint64_t
 
 static void report_write(const char *link) {
     char path[PATH_MAX];
-    if ((in_request() && !page->names_writers) || !read_inner_link(link, path) || !is_in_store(path)) return;
+    if (in_request() || !read_inner_link(link, path) || !is_in_store(path)) return;
     sscanf(text_of(caller->status_file), "Name: %31[^\n]", page->stray_program);
     __atomic_store_n(&page->stray_pid, caller->process, __ATOMIC_SEQ_CST);
 }
