@@ -104,7 +104,7 @@ _EXPLANATIONS = {
         f"{_KEEP} If the file is not needed, list it under `state_exclude`.",
     ),
     Cause.UNCONFIRMED: Explanation(
-        "the server fails when it is run as a kept one, so its timers were not examined",
+        "the timers of the replaceable server could not be examined",
         "Make sure that it has no timer or thread that writes. A cell refuses further writes once one has.",
     ),
     Cause.REFUSED_WRITE: Explanation(

@@ -551,7 +551,10 @@ class Rehearsal:
 
     def _confirm(self) -> None:
         """Find what a replaceable server writes outside its requests."""
-        if needs_confirmation(self.description):
+        container = self.description.container
+        if needs_confirmation(self.description) and container and container.runs_daemons and container.lasting:
+            self.warn(Cause.UNCONFIRMED, "its writes cannot be told from those of the container's own daemons")
+        elif needs_confirmation(self.description):
             self._progress.begin(f"starting the {KEPT} instance, to see whether the server works outside requests")
             instance = self._make_instance()
             instance.environment[KEEPS_SERVER_VARIABLE] = "1"
