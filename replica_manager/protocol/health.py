@@ -86,6 +86,8 @@ class Condition(NamedTuple):
     """A sentence for the operator. All servers use the same text for the same fault of the cell."""
 
 
+AWAITS_KEPT_SERVER = "does not run the kept server yet"
+"""Follows a domain's name in a condition that every start and every recovery has for a while."""
 UNAPPLIED_UPDATE = Condition(
     Effect.DEGRADED,
     Kind.UPDATE_NOT_APPLIED,

@@ -5,7 +5,15 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from agreement.identifiers import MemberId
-from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
+from replica_manager.protocol.health import (
+    AWAITS_KEPT_SERVER,
+    SERVES,
+    UNAPPLIED_UPDATE,
+    Condition,
+    Effect,
+    Health,
+    Kind,
+)
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.maintenance import in_maintenance
 from replica_manager.protocol.member_state import MemberState
@@ -190,7 +198,7 @@ def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
         elif facts.clean_domains.get(server, 0) < len(facts.mode.first_roles):
             yield Kind.REPLICA_MISSING, f"server {server} has no clean active replica"
     for domain in facts.without_server:
-        yield Kind.REPLICA_MISSING, f"{domain} does not run the kept server yet"
+        yield Kind.REPLICA_MISSING, f"{domain} {AWAITS_KEPT_SERVER}"
     if (slow := facts.slow_request) is not None and slow.effect is Effect.DEGRADED:
         yield slow.kind, slow.text
     if facts.undecided_request:

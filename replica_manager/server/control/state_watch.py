@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.protocol.health import AWAITS_KEPT_SERVER, Condition, Effect, Health, Kind
 
 BELOW_LOOKS = 4
 """Consecutive checks before an alarm. The brief gap between a fault and the following promotion must not raise one."""
@@ -47,7 +47,8 @@ class StateWatch:
             self._state = health.state
         self._note_outage(health)
         gaps = health.with_effect(Effect.DEGRADED) if health.state == "degraded" else []
-        self._looks = {gap: self._looks.get(gap, 0) + 1 for gap in gaps if gap.kind not in _HARMLESS}
+        alarming = [gap for gap in gaps if gap.kind not in _HARMLESS and not gap.text.endswith(AWAITS_KEPT_SERVER)]
+        self._looks = {gap: self._looks.get(gap, 0) + 1 for gap in alarming}
         if BELOW_LOOKS in self._looks.values():
             tolerated = health.faults_tolerated_now
             data = _describe(f"degraded, faults tolerated now: {tolerated}", gaps)

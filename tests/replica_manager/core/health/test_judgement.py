@@ -112,7 +112,8 @@ TABLE = {
     "slow": (cell(slow_request=Condition(Effect.DEGRADED, Kind.REQUEST_SLOW, "slow")), "degraded", 1, "request_slow"),
     "stalled": (cell(is_stalled=True), "not_serving", 0, "requests_stalled"),
     "a kept server's slow start": (cell(is_stalled=True, is_restarting_server=True), "starting", 0, ""),
-    "that, and a held request": (cell(held_request=7, is_restarting_server=True), "not_serving", 0, "request_held"),
+    "a domain waits for the kept server": (cell(without_server=(DomainId("s0.g3"),)), "degraded", 1, "replica_missing"),
+    "held during a restart": (cell(held_request=7, is_restarting_server=True), "not_serving", 0, "request_held"),
     "full": (cell(is_stalled=True, is_intake_full=True), "not_serving", 0, "intake_full"),
     "paused": (cell(is_intake_paused=True), "not_serving", 0, "intake_paused"),
     "stopping": (cell(is_stopping=True, maintenance=frozenset((S0,))), "not_serving", 0, "stopping maintenance"),
@@ -208,6 +209,7 @@ class Judged:
         ([("maintenance", 9), ("server left", 9)], "degraded"),
         ([("maintenance and a dead witness", 9), ("maintenance without a quorum", 9)], "degraded below_threshold"),
         ([("paused", 9), ("version 6", 9), ("starting", 9)], ""),
+        ([("a domain waits for the kept server", 9), ("a kept server's slow start", 9)], ""),
     ],
 )
 def test_a_lasting_condition_raises_one_alarm(course: list[tuple[str, int]], alarms: str) -> None:
