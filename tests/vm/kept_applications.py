@@ -5,7 +5,6 @@ winner, or if more than two correct replicas were outvoted.
 """
 
 import argparse
-import html
 import json
 import re
 import shutil
@@ -31,6 +30,7 @@ from tests.vm.vm_cell import require_equal_states
 from tests.waiting import BOOT_TIMEOUT_S, until
 
 KEPT, LIAR = 'server = "kept"\n', "s1.g1"
+OPENREFINE = Path(__file__).parent / "openrefine"
 OUTVOTED_MAX = 2
 Visit = Callable[[], int]
 """Writes something, checks what was written, and returns the number of requests so far."""
@@ -74,15 +74,39 @@ def soul(browser: Browser, site: Site) -> Visit:
     return visit
 
 
-def tomcat(browser: Browser, _site: Site) -> Visit:
-    def visit() -> int:
-        notes.append(f"<café {len(notes)}>")
-        page = browser.open("/", urlencode({"text": notes[-1]}))
-        assert [*map(html.unescape, re.findall("<li>(.*)</li>", page))] == notes
-        assert f"You have added {len(notes)} in this session" in browser.open("/")
-        return browser.count + len(notes)  # Each form is redirected.
+def openrefine(browser: Browser, _site: Site) -> Visit:
+    def get(command: str, **fields: object):
+        return json.loads(browser.open(f"/command/core/{command}?{urlencode(fields)}"))
 
-    notes: list[str] = []
+    def post(command: str, body: str, **headers: str) -> str:
+        """A token lasts only until a restart, and a browser then asks for another."""
+        for _ in range(3):
+            query = urlencode({"csrf_token": get("get-csrf-token")["token"]})
+            if "invalid csrf_token" not in (reply := browser.open(f"/command/core/{command}?{query}", body, **headers)):
+                return reply
+        raise AssertionError(reply)
+
+    def create_project() -> None:
+        table = "title\n" + "draft\n" * 20
+        parts = {'name="project-file"; filename="books.csv"': table, 'name="format"': "text/line-based/*sv"}
+        body = "".join(f"--b\r\nContent-Disposition: form-data; {key}\r\n\r\n{text}\r\n" for key, text in parts.items())
+        post("create-project-from-upload", body + "--b--\r\n", **{"Content-Type": "multipart/form-data; boundary=b"})
+        (project,) = get("get-all-project-metadata")["projects"].keys() - titles.keys()
+        titles[project] = ["draft"] * 20
+
+    def visit() -> int:
+        if "draft" not in next(reversed(titles.values()), ()):
+            create_project()
+        project, own = next(reversed(titles.items()))
+        row = own.index("draft")
+        own[row] = f"café {browser.count}"
+        post("edit-one-cell", urlencode({"project": project, "row": row, "cell": 0, "type": "text", "value": own[row]}))
+        for one in {project, list(titles)[browser.count % len(titles)]}:
+            assert [row["cells"][0]["v"] for row in get("get-rows", project=one, limit=99)["rows"]] == titles[one]
+        assert len(get("get-history", project=project)["past"]) == row + 1
+        return browser.count
+
+    titles: dict[str, list[str]] = {}
     return visit
 
 
@@ -106,20 +130,21 @@ def redmine(browser: Browser, site: Site) -> Visit:
     return visit
 
 
-CLIENTS = {"soul": soul, "java": tomcat, "redmine": redmine}
+CLIENTS = {"soul": soul, "java": openrefine, "redmine": redmine}
 
 
 @contextmanager
-def from_template(name: str, work: Path, catalog: Catalog) -> Iterator[tuple[ProbeCell, Visit]]:
-    file = shutil.copytree(TEMPLATES / name, work / name) / "service.toml"
-    file.write_text(KEPT + file.read_text().replace(f'name = "{name}"', f'name = "kept-{name}"', 1))
+def from_description(name: str, work: Path, catalog: Catalog, driver: str) -> Iterator[tuple[ProbeCell, Visit]]:
+    file = shutil.copytree(OPENREFINE if name == "java" else TEMPLATES / name, work / name) / "service.toml"
+    text = re.sub(r"(?m)^server = .*\n", "", file.read_text())
+    file.write_text(KEPT + text.replace(f'name = "{name}"', f'name = "kept-{name}"', 1))
     site = open_site(str(file.parent), catalog)
-    with site_cell(work, catalog, site) as cell:
+    with site_cell(work, catalog, site, driver=driver) as cell:
         yield cell, CLIENTS[name](Browser(address_of(cell)), site)
 
 
 @contextmanager
-def gitea(program: Path, work: Path, catalog: Catalog) -> Iterator[tuple[ProbeCell, Visit]]:
+def gitea(program: str, work: Path, catalog: Catalog, driver: str) -> Iterator[tuple[ProbeCell, Visit]]:
     def prepare(site: Path) -> None:
         rule = f'url = "{gitea_client.HOOK_URL}"\nmethods = ["POST"]\nkind = "deferred"\n'
         rule += f'address = "127.0.0.1:{hooks.server_port}"\n'
@@ -132,11 +157,11 @@ def gitea(program: Path, work: Path, catalog: Catalog) -> Iterator[tuple[ProbeCe
         assert not client.counts["refused"]
         return client.counts["requests"]
 
-    image = gitea_client.write_gitea(program, work / "app.tar")
+    image = gitea_client.write_gitea(Path(program), work / "app.tar")
     services = {"web": {"ports": ["3000:3000"], "environment": gitea_client.ENVIRONMENT}}
     with (
         Endpoint(work, tls=False) as hooks,
-        compose_cell(work / "kept-gitea", catalog, image, services, prepare=prepare) as cell,
+        compose_cell(work / "kept-gitea", catalog, image, services, driver, prepare=prepare) as cell,
     ):
         (work / "client").mkdir()
         client = gitea_client.Client(int(cell.config.gateway.address.rpartition(":")[2]), work / "client")
@@ -186,13 +211,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.vm.kept_applications", description=__doc__)
     parser.add_argument("name", help=f"{', '.join(CLIENTS)}, or the path of a build of Gitea with SQLite")
     parser.add_argument("--requests", type=int, default=5000)
+    parser.add_argument("--driver", choices=("lxc", "libvirt"), default="lxc", help="libvirt runs virtual machines")
     options = parser.parse_args()
     with TemporaryDirectory(dir=PROJECT_ROOT / "var") as directory:
         work, catalog = Path(directory), Catalog(PROJECT_ROOT / "var/images")
         work.chmod(0o755)
-        name = options.name
-        running = from_template(name, work, catalog) if name in CLIENTS else gitea(Path(name), work, catalog)
-        with running as (cell, visit):
+        run = from_description if options.name in CLIENTS else gitea
+        with run(options.name, work, catalog, options.driver) as (cell, visit):
             try:
                 disturb(cell, visit, options.requests)
             finally:

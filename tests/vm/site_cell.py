@@ -17,14 +17,16 @@ REPLACEABLE = 'server = "replaceable"\n'
 """The first line of a description whose server is not to be kept."""
 
 
-def site_cell(directory: Path, catalog: Catalog, site: Site, mode: str = "spare") -> AbstractContextManager[ProbeCell]:
+def site_cell(
+    directory: Path, catalog: Catalog, site: Site, mode: str = "spare", driver: str = "lxc"
+) -> AbstractContextManager[ProbeCell]:
     if mode == "spare":
         sections = {"limits": {"request_bytes_max": 64 << 20}, "drills": {"enabled": True}}
     else:
         sections = {"limits": {"request_bytes_max": 6_000_000}, "byzantine": {"checkpoint_slots": 10}}
     if site.description.has_rules:
         sections["gateway"] = {"address": f"127.0.0.1:{free_port()}", "service": site.directory}
-    file = write_cell(new_cell_file(directory), site.build(catalog), cell={"mode": mode}, **sections)
+    file = write_cell(new_cell_file(directory), site.build(catalog), driver, cell={"mode": mode}, **sections)
     return ProbeCell(file).running()
 
 
