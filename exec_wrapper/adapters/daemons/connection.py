@@ -9,7 +9,7 @@ from exec_wrapper.adapters.daemons.steps import Steps
 from exec_wrapper.adapters.errors import RequestFailed
 from exec_wrapper.adapters.http.exchange import Connection, read_body, read_head, whole_reply
 from exec_wrapper.adapters.http.framings import rewrite_reply
-from exec_wrapper.adapters.http.service import _address_for
+from exec_wrapper.adapters.http.service import address_for
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Description
 
@@ -38,7 +38,7 @@ class ClientConnection(Connection):
     def __init__(self, description: Description, request: http.HttpRequest) -> None:
         """Raises `RequestFailed` if the server does not listen."""
         output: list[bytes | memoryview] = [request.head(), request.body]
-        super().__init__(_address_for(request, description), output, time.monotonic() + _CONNECT_S, lambda: None, ())
+        super().__init__(address_for(request, description), output, time.monotonic() + _CONNECT_S, lambda: None, ())
         if self._socket.family != socket.AF_UNIX:  # As in the supervisor's `stop_pacing`.
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
         self._description, self._method = description, request.method

@@ -430,7 +430,7 @@ class Service:
             try:
                 alarms, watch = self.exits.alarms, self._streams.watch(request, self._is_working)
                 reply = exchange(
-                    _address_for(request, description), request, deadline_s, body_bytes_max, check, alarms, watch
+                    address_for(request, description), request, deadline_s, body_bytes_max, check, alarms, watch
                 )
             except (RequestTimeout, DiskFull, Parked):
                 raise
@@ -555,7 +555,8 @@ class Service:
             raise failure(f"GET {barrier.path} returned status {status}")
 
 
-def _address_for(request: HttpRequest, description: Description) -> str:
+def address_for(request: HttpRequest, description: Description) -> str:
+    """Return the address at which the service takes a request."""
     if description.https_address and header_value(request.lines[1:], b"x-forwarded-proto") == b"https":
         return description.https_address
     return description.http_address
