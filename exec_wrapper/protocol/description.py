@@ -19,7 +19,7 @@ from exec_wrapper.errors import UsageError
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
 CONTAINER_ROOT = "/srv/container"
 KEEPS_SERVER_VARIABLE = "SPARE_KEEPS_SERVER"
-"""If set, the server is kept, so that a rehearsal can look at the timers of a replaceable one."""
+"""If set, the server is kept, so that a rehearsal can look at the timers of a replaceable one. `daemons` do not run."""
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"

@@ -27,7 +27,7 @@ class GenericAdapter:
     def __init__(self, description: Description) -> None:
         """Start the service with its durable state, and warm it up."""
         if KEEPS_SERVER_VARIABLE in os.environ:
-            description = replace(description, keeps_server=True, read_prefixes=[])
+            description = replace(description, keeps_server=True, read_prefixes=[], daemons=[])
         self.service, self.version, self.state_format = description.name, description.version, description.state_format
         upkeep = self._upkeep = Upkeep(description, clients=None)
         runner = self._runner = Runner(upkeep)

@@ -166,3 +166,16 @@ def test_a_container_gets_the_volumes_that_its_image_does_not_declare(tmp_path: 
     assert (status, "/srv/container" in json.dumps(report)) == (0, False)
     status, report, _ = rehearse(tmp_path, requests)  # This builds the changed description.
     assert (status, report["warnings"], list(report["statuses"])) == (0, [], ["200"])
+
+
+@pytest.mark.needs(*TOOLS)
+def test_the_writes_of_daemons_do_not_refute_a_replaceable_server(tmp_path: Path) -> None:
+    worker = "import sys, time\nwhile True:\n    open(sys.argv[1], 'a').write('+')\n    time.sleep(30)\n"
+    files = {"data": directory(0), "app/app.py": APP, "worker.py": worker}
+    configuration = {"WorkingDir": "/app", "ExposedPorts": {"8000/tcp": {}}, "Volumes": {"/data": {}}}
+    command = ["gunicorn", "--bind", ":8000", "app:app"]
+    write_image(tmp_path / "app.tar", base_layer(*PYTHON), files, Cmd=command, **configuration)
+    text = 'name = "busy"\nserver = "replaceable"\n[container]\nimage = "docker-archive:app.tar"\n'
+    written_site(tmp_path, text + '[[daemon]]\nname = "listed"\ncommand = ["python3", "/worker.py", "/data/listed"]\n')
+    status, report, _ = rehearse(tmp_path, "POST /note, GET /notes", "--no-trials", "--require-ready")
+    assert (status, report["divergences"], report["warnings"]) == (0, [], [])
