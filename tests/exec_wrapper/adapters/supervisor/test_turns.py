@@ -10,7 +10,7 @@ import pytest
 from exec_wrapper.protocol.description import Process
 from replica_manager.deploy.machine.loopback_ports import free_port
 from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, post
-from tests.exec_wrapper.adapters.shim.test_contract import supervised
+from tests.exec_wrapper.adapters.shim.supervised import supervised
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("gcc", "mounts")]
 
