@@ -25,7 +25,7 @@ from exec_wrapper.protocol.description import (
 )
 from exec_wrapper.protocol.http_messages import encode_request
 from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, NOTES_LOGGER
-from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
+from exec_wrapper.protocol.operator_requests import COMMAND, SERVER, OperatorRequest
 from exec_wrapper.protocol.outside_messages import read_status
 from exec_wrapper.protocol.sql.requests import FINISH_UPGRADE
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES, Selection
@@ -154,8 +154,8 @@ class Mover:
                 Path(f"{path}{_ABSENT}").touch()
         if any((scratch / "stores").glob(f"{OUTSIDE_STORE}/*")):
             (scratch / "stores" / OUTSIDE_STORE).rename(complete / _OUTBOX_DIRECTORY)
-        if names := running_daemons(complete / _OUTBOX_DIRECTORY):
-            self._tell(f"warning: the dump lacks any job that a running daemon had in hand: {', '.join(names)}")
+        for gap in dump_gaps(complete / _OUTBOX_DIRECTORY, [daemon.name for daemon in self.description.daemons]):
+            self._tell(f"warning: the dump lacks {gap}")
         _sync_tree(complete)
         require_absent(directory)
         complete.rename(directory)
@@ -287,6 +287,17 @@ def find_sources(
     if directory is not None and (directory / _OUTBOX_DIRECTORY).is_dir():
         sources[OUTSIDE_STORE] = directory / _OUTBOX_DIRECTORY
     return {name: path.resolve() for name, path in sources.items()}
+
+
+def dump_gaps(records: Path, described: Sequence[str]) -> list[str]:
+    """Return what a dump may lack. The `described` daemons of a kept server have no records of their own (J8)."""
+    names, gaps = running_daemons(records), []
+    if SERVER in names:
+        names = list(described)
+        gaps.append("whatever the running server had only in its memory")
+    if names:
+        gaps.append(f"any job that a running daemon had in hand: {', '.join(names)}")
+    return gaps
 
 
 def running_daemons(records: Path) -> list[str]:

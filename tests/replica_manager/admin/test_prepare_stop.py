@@ -19,7 +19,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.restart_job import RESTART_PAYLOAD, restart_status
 from replica_manager.protocol.status import NO_STATUS, Condition, Status
 from replica_manager.server.replica import ReplicaServer
-from replica_manager.state.moving import running_daemons
+from replica_manager.state.moving import dump_gaps, running_daemons
 
 
 class Cell:
@@ -139,3 +139,13 @@ def test_a_dump_names_the_daemons_that_were_running(tmp_path: Path) -> None:
     for name, record in {"daemon.a": running, "daemon.b": pack(Life()), "daemon.c": b"7\n", "mail.d": running}.items():
         (tmp_path / name).write_bytes(record)
     assert (running_daemons(tmp_path), running_daemons(tmp_path / "absent")) == (["a"], [])
+    assert dump_gaps(tmp_path, ["a", "b"]) == ["any job that a running daemon had in hand: a"]
+
+
+def test_a_dump_names_the_memory_and_the_daemons_of_a_running_kept_server(tmp_path: Path) -> None:
+    (tmp_path / "daemon.(server)").write_bytes(pack(Life()))
+    assert dump_gaps(tmp_path, ["worker"]) == []
+    (tmp_path / "daemon.(server)").write_bytes(pack(Life(history="a1")))
+    memory, jobs = dump_gaps(tmp_path, ["worker"])
+    assert ("memory" in memory, jobs.endswith("in hand: worker")) == (True, True)
+    assert dump_gaps(tmp_path, []) == [memory]
