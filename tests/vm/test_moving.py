@@ -10,6 +10,8 @@ import pytest
 
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.flows import Article, Django, run_flow
+from exec_wrapper.adapters.daemons.rules import key_of
+from exec_wrapper.protocol.operator_requests import SERVER
 from images.catalog import Catalog, Image
 from replica_manager.services.instance import Instance
 from replica_manager.services.site import open_site
@@ -158,6 +160,10 @@ def test_files_move_in_and_out(catalog: Catalog) -> None:
 
 @pytest.mark.long
 def test_waiting_mail_survives_a_dump_a_rescue_and_an_import(catalog: Catalog) -> None:
+    def outbox_in(dump: str) -> dict:
+        """The directory also has the record of the kept server, which changes when that stops."""
+        return {name: data for name, data in files_of(here / dump / "outside").items() if str(name) != key_of(SERVER)}
+
     with new_site() as site:
         here = site.directory
         site.create("python")
@@ -166,12 +172,13 @@ def test_waiting_mail_survives_a_dump_a_rescue_and_an_import(catalog: Catalog) -
         try:
             site.use(image)
             site.spare("cell", "up")
-            assert "outside" not in site.spare("service", "dump", "before")
+            assert "only in its memory" in site.spare("service", "dump", "before")
+            assert outbox_in("before") == {}
             Client(site.sender()).get("/mail").expect("done")
             assert "dumped/outside" in site.spare("service", "dump", "dumped")
             site.spare("cell", "down", "--yes")
             assert "rescued/outside" in site.spare("service", "dump", "rescued")
-            assert files_of(here / "rescued/outside") == files_of(here / "dumped/outside")
+            assert outbox_in("rescued") == outbox_in("dumped") != {}
             assert "the outbox: " in site.spare("service", "import", "--fresh", "--yes", "rescued")
             assert "Still waiting" in site.spare("outbox", "list")
         finally:
