@@ -25,7 +25,7 @@ from exec_wrapper.protocol.description import (
 )
 from exec_wrapper.protocol.http_messages import encode_request
 from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, NOTES_LOGGER
-from exec_wrapper.protocol.operator_requests import COMMAND, SERVER, OperatorRequest
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, RESUME, SERVER, OperatorRequest
 from exec_wrapper.protocol.outside_messages import read_status
 from exec_wrapper.protocol.sql.requests import FINISH_UPGRADE
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES, Selection
@@ -240,6 +240,8 @@ class Mover:
 
     def _check_pages(self, wrapper: WrapperClient, instance: Instance) -> None:
         """Request the warm-up pages as a sanity check. Their writes are discarded with the instance."""
+        if self.description.keeps_server:  # It was stopped for the upgrade, and stays so until it is resumed (J5).
+            wrapper.execute(OperatorRequest(JOB, SERVER, [RESUME]).encode())
         for request in self.description.warm_up:
             reply = wrapper.execute(encode_request(request, self.description.host)).reply
             if read_status(reply) is not None:
