@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import cast
 
 from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
-from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
+from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, park, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.preparation import prepare_programs
 from exec_wrapper.adapters.http.first_start import await_end_of_start, for_second_start, require_second_start
@@ -100,8 +100,11 @@ def _check_second_start(description: Description) -> None:
     with _discarding_mail(description), _opened(description) as (service, state):
         for store in state.stores.values():
             store.close()
+        parked = park(description, service.shim)
         require_second_start(description, service)
         service.stop_application()
+        for index in range(len(parked)):
+            remove_entry_file(description, index)
         if service.container:
             service.container.kill_all()
             service.container.remove_leftovers()

@@ -19,7 +19,7 @@ from pathlib import Path
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import Launch, digest_of, listeners, parse_launch, unix_listeners
 from exec_wrapper.adapters.http import process_table
-from exec_wrapper.adapters.shim import PARKED_MAX
+from exec_wrapper.adapters.shim import PARKED_MAX, Shim
 from exec_wrapper.protocol.description import Description, Lasting
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 
@@ -51,6 +51,16 @@ def make_entry_file(description: Description, suffix: object) -> None:
     path = _entry_file(description, suffix)
     path.touch()
     path.chmod(0o622)
+
+
+def park(description: Description, shim: Shim) -> list[Lasting]:
+    """Keep a replaceable server's container from running its daemons, and return those. Call this before its start."""
+    container = description.container
+    lasting = container.lasting if container and container.runs_daemons and not description.keeps_server else []
+    for suffix in (*range(len(lasting)), "signals") if lasting else ():
+        make_entry_file(description, suffix)
+    shim.park([(daemon.digest, daemon.mark, daemon.detaches) for daemon in lasting])
+    return lasting
 
 
 def remove_entry_file(description: Description, suffix: object) -> None:

@@ -57,19 +57,15 @@ class Daemons:
         """Park those that the container starts. Call this before the application starts."""
         self._upkeep, self._keeper, self._service = upkeep, keeper, upkeep.service
         description, container = upkeep.description, upkeep.description.container
-        lasting = container.lasting if container and container.runs_daemons and not description.keeps_server else []
+        lasting = parking.park(description, self._service.shim)
         specs: list[tuple[Process, int | None]] = []
         if not description.keeps_server:
             specs += [(spec, None) for spec in description.daemons]
         for index, daemon in enumerate(lasting):
             assert container is not None
-            parking.make_entry_file(description, index)
             grace_s = container.stop_grace_s
             spec = Process(daemon.name, [], root=container.root, stop_signal=daemon.stop_signal, stop_grace_s=grace_s)
             specs.append((spec, index))
-        if lasting:
-            parking.make_entry_file(description, "signals")
-        self._service.shim.park([(daemon.digest, daemon.mark, daemon.detaches) for daemon in lasting])
         self._known = {spec.name: _Known(number, spec, index) for number, (spec, index) in enumerate(specs, 1)}
         self._of_gateway = list(self._known)
         self._application = [spec for spec in description.processes if not spec.is_database]

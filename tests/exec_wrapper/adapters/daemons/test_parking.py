@@ -53,6 +53,7 @@ STARTS: dict[str, tuple[str, Files]] = {
         "exec s6-svscan /srv",
         {"srv/web/run": f"#!/bin/sh\ncd /app; exec {SERVER}", "srv/poller/run": f"#!/bin/sh\ncd /app; exec {RUN}"},
     ),
+    "before-uwsgi": (f"{RUN} &\nexec uwsgi-core -M --plugin python313 --http-socket :80 -w main", {}),
     "uwsgi": (f"exec uwsgi-core -M --plugin python313 --http-socket :80 -w main --attach-daemon '{RUN}'", {}),
 }
 Begin = Callable[..., DaemonCell]
