@@ -503,8 +503,10 @@ class ServiceDescription(Struct, frozen=True):
         """Whether the service has a kept server. That is the default unless it is known to remember nothing."""
         if self.server is not None:
             return self.server == "kept"
-        if self.served_database or self.nfs or self.reads:
+        if self.served_database or self.nfs:
             return False
+        if self.reads:  # The end of a request is certain only for a synchronous worker.
+            return not (self.php or self.gunicorn or self.rack or self.psgi)
         return not (self.php or self.apache) or bool(self.process or self.daemon)
 
     @property

@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS)]
 
 DESCRIPTION = """\
 name = "habits"
+server = "replaceable"
 reads = ["/"]
 secrets = ["key"]
 secret_environment = { KEY = "key" }

@@ -54,7 +54,7 @@ def write_site(site: Path, settings: str) -> Path:
     return site
 
 
-@pytest.mark.parametrize("settings", ["", 'reads = ["/"]\n'], ids=["kept", "replaceable"])
+@pytest.mark.parametrize("settings", ["", 'server = "replaceable"\nreads = ["/"]\n'], ids=["kept", "replaceable"])
 def test_python_on_musl_survives_a_lie_a_recovery_and_a_restart(
     directory: Path, catalog: Catalog, tmp_path: Path, settings: str
 ) -> None:

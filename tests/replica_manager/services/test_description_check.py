@@ -15,6 +15,7 @@ from tests.needs import static_busybox
 from tests.replica_manager.services.descriptions import NODE, PHP, PROCESS, SECRETS, SERVED, TOP, written
 
 READS = TOP + 'reads = ["/"]\n'
+DECLARED = READS + 'server = "replaceable"\n'
 WORKER = TOP + PHP + '[redis]\n[[worker]]\nname = "a"\n'
 DAEMON = '[[daemon]]\nname = "a"\ncommand = ["a"]\n'
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-description.md"
@@ -77,7 +78,8 @@ REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-descript
         (TOP + f"reads = {[f'/{number}' for number in range(33)]}\n" + PHP, 3, "more than 32 prefixes"),
         (READS + PHP + PROCESS + 'ready = "127.0.0.1:80"', 9, "its own copy of the socket"),
         (READS + PHP + PROCESS + 'ready = "/run/a.sock"', 9, "its own copy of the socket"),
-        (READS + '[http]\nsocket = "127.0.0.1:80"\n' + PROCESS + 'ready = "/run/a/a"', 5, "in the directory of"),
+        (DECLARED + '[http]\nsocket = "127.0.0.1:80"\n' + PROCESS + 'ready = "/run/a/a"', 6, "in the directory of"),
+        (READS + '[asgi]\napp = "a"\ndirectory = "/srv"', 3, 'write server = "replaceable"'),
         (TOP + PHP + "[[periodic]]\nevery_s = 5", 5, "either `path` or `command`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\ncommand = ["a"]', 7, "no [[command]] `a`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\npath = "/a"\n' * 2, 8, "the same work"),

@@ -85,7 +85,7 @@ def test_a_server_is_kept_unless_it_is_known_to_remember_nothing(section: str) -
     assert is_kept(sections='[[daemon]]\nname = "jobs"\ncommand = ["jobs"]\n')
     assert is_kept('server = "kept"\n')
     assert not is_kept('server = "replaceable"\n')
-    assert not is_kept('reads = ["/"]\n')
+    assert is_kept('reads = ["/"]\n') == (section not in ("php", "gunicorn", "rack", "psgi"))
 
 
 def built(directory: Path, preset: str, top: str, code: str) -> str:
