@@ -68,7 +68,8 @@ def compare_cost(cell: ProbeCell, client: Client, baseline: Client, baseline_s: 
     """Both clients have the same seed, and so make the same requests."""
 
     def domains_s() -> float:
-        return sum(row["cpu_seconds"] for server in range(2) for row in cell.ask(server)["domains"])
+        rows = (row for server in range(2) for row in cell.ask(server)["domains"] if row["server"] == server)
+        return sum(row["cpu_seconds"] for row in rows)
 
     def cost_ms(one: Client, used_s: Callable[[], float], action: Callable[[Client], object]) -> float:
         before_s, count = used_s(), one.counts["requests"]
