@@ -96,7 +96,7 @@ def main(program: str) -> None:
         work, catalog = Path(directory), Catalog(PROJECT_ROOT / "var" / "images")
         work.chmod(0o755)
         with (
-            gitea(Path(program), work, catalog, "lxc") as (cell, _),
+            gitea(program, work, catalog, "lxc") as (cell, _),
             alone(work / "app.tar", work / "kept-gitea", work) as (port, used_s),
         ):
             client = new_client(int(cell.config.gateway.address.rpartition(":")[2]), work, "measured")
