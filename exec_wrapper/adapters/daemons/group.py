@@ -4,6 +4,7 @@ import ctypes
 import os
 import signal
 import subprocess
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,11 +18,13 @@ _SYS_TGKILL = 234
 class Group:
     """Only that of a kept server has several children, such as nginx."""
 
-    def __init__(self, spec: Process, detaches: bool = False) -> None:
+    def __init__(self, spec: Process, detaches: bool = False, members: Sequence[Process] = ()) -> None:
+        """If there are several children, `members` describes each."""
         self.tag = process_table.new_tag()
         self.children: list[subprocess.Popen[bytes]] = []
         self.grace_s = spec.stop_grace_s
         self._stop_signal = signal.Signals[spec.stop_signal]
+        self._own_signals = [signal.Signals[member.stop_signal] for member in members]
         self._detaches = detaches
         self._signalled: set[int] = set()
 
@@ -48,10 +51,11 @@ class Group:
         found = process_table.inspect_all(process_table.tagged(self.tag))
         working = {pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS}
         tops = sorted(pid for pid in working - self._signalled if found[pid].parent not in found)
+        own = {child.pid: number for child, number in zip(self.children, self._own_signals, strict=False)}
         for pid in tops:
             runs_crontabs = is_cron([found[pid].name])
             self._signalled.update([pid], process_table.descendants(pid) if runs_crontabs else ())
-            signal_first_thread(pid, signal.SIGTERM if runs_crontabs else self._stop_signal)
+            signal_first_thread(pid, signal.SIGTERM if runs_crontabs else own.get(pid, self._stop_signal))
         return bool(tops)
 
     def failure(self, status: int | None, is_working: bool, is_stopping: bool, is_late: bool) -> str | None:

@@ -19,7 +19,7 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.calls import OpenCall
 from exec_wrapper.adapters.supervisor import BEFORE_POLL, ENDED, IDLE, NEVER, SECOND_NS, Report, Supervisor, path_beside
-from exec_wrapper.protocol.outside_messages import Answer
+from exec_wrapper.protocol.outside_messages import NO_ANSWER, Answer
 from exec_wrapper.stores.files.mappings import mapped_paths
 from exec_wrapper.stores.files.selection import selections
 from exec_wrapper.stores.redis import RedisStore
@@ -83,6 +83,8 @@ class KeptDaemon:
         """The agreed time of that run, if it was cut."""
         self.calls: list[OpenCall] = []
         """Its calls that wait for an answer. Between runs, the ledger has parked the first."""
+        self.has_parked_call = False
+        """Whether the first is from an earlier run, so that a gateway may be making it."""
         self._point_count = self._paused_at = self._served_at = 0
         """Its points so far, and that count when it last held no lock and when it last waited for the server."""
         self._calls_server = False
@@ -167,17 +169,18 @@ class KeptDaemon:
                 is_ready = report.state == BEFORE_POLL or limit > last_limit
                 if not (is_ready and self.may_pause()):
                     continue
-            elif self.calls:  # It waits for an answer from outside, which only a later run can bring.
-                if not self.may_pause():
-                    self.refuse_calls()
-                    continue
+            elif self.calls and self.may_pause():
+                pass  # It waits for an answer from outside, which only a later run can bring.
+            elif self.refuse_calls():
+                continue
             elif supervisor.now_ns < (until_ns := end_ns if self.signal_us is None else self._killed_at_ns):
                 supervisor.skip_to(min(report.due_ns, until_ns))  # Fire its next timer, or go to the end.
                 continue
             elif not self.may_pause():  # It sleeps in a transaction, so its clock must run ahead.
-                if report.due_ns > end_ns + _AHEAD_NS + timeout_ns:
+                if report.due_ns <= end_ns + _AHEAD_NS + timeout_ns:
+                    supervisor.skip_to(report.due_ns)
+                elif not self.drop_parked_call():
                     raise JobFailed("it keeps a transaction open while it waits")
-                supervisor.skip_to(report.due_ns)
                 continue
             if not stops or self.calls or self.signal_us is not None:
                 self.time_us = self._shim.time_us
@@ -280,14 +283,24 @@ class KeptDaemon:
 
     def refuse_calls(
         self, cause: str = "its daemon had a transaction open; commit before a lookup or an effect"
-    ) -> None:
-        """Answer all open calls with an error."""
-        while self.calls:
-            self.answer_first_call(self._upkeep.exits.refuse_call(self.calls[0].call, cause))
+    ) -> bool:
+        """Answer the open calls that are not parked with an error, and return whether there were any."""
+        exits, refused = self._upkeep.exits, self.calls[self.has_parked_call :]
+        del self.calls[self.has_parked_call :]
+        for one in refused:
+            exits.answer(one, exits.refuse_call(one.call, cause))
+        return bool(refused)
+
+    def drop_parked_call(self) -> bool:
+        """Close the connection of the parked call, which may have been made. Return whether there was one."""
+        if had_one := self.has_parked_call:
+            self.answer_first_call(NO_ANSWER)
+        return had_one
 
     def answer_first_call(self, answer: Answer) -> None:
         """Have the answer delivered in its next step."""
         self._upkeep.exits.answer(self.calls.pop(0), answer)
+        self.has_parked_call = False
 
     def _signal(self) -> bool:
         """Send the stop signal to all groups, and return whether a process was new."""

@@ -307,8 +307,9 @@ class Daemons:
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         detaches = bool(container and index is not None and container.spec.lasting[index].detaches)
         budget = rules.first_budget(life)
+        group = Group(spec, detaches, self._application if name == SERVER else ())
         try:
-            self._kept[name] = KeptDaemon(self._upkeep, number, Group(spec, detaches), spawn, time_us, budget)
+            self._kept[name] = KeptDaemon(self._upkeep, number, group, spawn, time_us, budget)
         except StartFailed as error:
             raise JobFailed(str(error)) from error
         return self._kept[name]

@@ -17,7 +17,7 @@ from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
 from exec_wrapper.adapters.daemons.runs import Daemons
 from exec_wrapper.adapters.daemons.steps import Steps, Suspended
-from exec_wrapper.adapters.errors import RequestFailed
+from exec_wrapper.adapters.errors import RequestFailed, UnreplicatedWrite
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import accepts_connections
 from exec_wrapper.adapters.http.service import own_request
@@ -31,7 +31,7 @@ from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
-from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import UNREPLICATED_FILE, WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
@@ -47,6 +47,8 @@ _DONE, _HAS_MORE, _HAS_FAILED = (
 )
 _DOWN = http.error_reply(503, "service-down", "The service has stopped, and starts again soon. Nothing was changed.")
 _DOWN.header_lines.append(b"Retry-After: 1")
+_APART_US = 1000
+"""Between a reply and the next request, even if the clock is ahead. Programs make names from its milliseconds."""
 _RETRY_PAUSE_US = 200_000
 _RETRIES: dict[int, int] = {HTTPStatus.SERVICE_UNAVAILABLE: 50}
 _CONTAINER_RETRIES = {**_RETRIES, HTTPStatus.BAD_GATEWAY: 300}
@@ -63,6 +65,8 @@ class KeptServer:
         self._start_ms = max(spec.ready_timeout_ms for spec in self._processes)
         self._due_us = 0
         """When it has work to do, even if nothing else happens."""
+        self._served_us = 0
+        """Its time at its last reply."""
         self._has_listened = False
         self._pages: list[Request] = []
         """Those that its start has yet to request."""
@@ -146,6 +150,8 @@ class KeptServer:
             if not (wish in _STOPS or ending.is_cut) and (failure := self._exit()):
                 reply, ending = reply or NO_REPLY, steps.stop(ending)._replace(failure=failure)
                 self.close_client()
+        if steps.lost_write:
+            reply, ending = _HAS_FAILED, ending._replace(failure=ending.failure or steps.lost_write)
         if ending.is_cut and not (self._has_listened or server.calls):  # The start goes on in the next run.
             self._upkeep.service.report_start(True)
         server.cut_us = now_us if ending.is_cut else None
@@ -153,7 +159,10 @@ class KeptServer:
         if self._has_listened:
             self._due_us = min(self._due_us, self._companions.due_us)
         call = None if ending.has_exited else next(((one.call, one.rule) for one in server.calls), None)
+        if self._parked and not (has_answer or server.has_parked_call):  # No other call may get its answer.
+            self._parked, has_answer = "", True
         verdict, self._parked = self._ledger.end_server_run(execution, reply, call, self._parked)
+        server.has_parked_call = bool(self._parked)
         is_unchanged = not (is_new or ending.has_exited or has_answer) and life == rules.recovered(life, now_us)
         if wish in _TICKS and is_unchanged and not (verdict.writes or self._upkeep.state.read_early()):
             return verdict._replace(keeps_changes=False)  # J4
@@ -166,7 +175,7 @@ class KeptServer:
     def _begin(self, life: Life, context: RequestContext) -> Life:
         """Start the server. If the last life had cron, the daemons start with it, and the clock catches up (J8)."""
         self.close_client()
-        self._has_listened, self._had_cron, self._parked = False, False, ""
+        self._has_listened, self._had_cron, self._parked, self._served_us = False, False, "", 0
         description = self._upkeep.description
         self._pages, self._warm_up_failure = [*description.warm_up] or [Request("/")] * bool(description.container), ""
         self._retries = dict(_CONTAINER_RETRIES if description.container else _RETRIES)
@@ -223,6 +232,7 @@ class KeptServer:
             return _HAS_MORE, ending
         self._had_cron = has_cron
         ending = steps.stop(ending)
+        steps.has_stopped = True
         return _HAS_FAILED if ending.failure or companions.has_failed else _DONE, ending
 
     def _after_exit(self, life: Life, wish: Wish, now_us: int, failure: str) -> Life:
@@ -238,8 +248,14 @@ class KeptServer:
 
     def _serve(self, steps: Steps, request: http.HttpRequest, body_bytes_max: int) -> http.HttpReply:
         steps.allow(self._upkeep.description.request_timeout_ms)
-        self._connection = self._connection or ClientConnection(self._upkeep.description, request)
-        reply = self._connection.read_reply(steps, body_bytes_max)
+        server = self._daemons.kept(SERVER)
+        if self._connection is None:
+            if 0 <= server.time_us - self._served_us < _APART_US:
+                server.leap(self._served_us + _APART_US)
+            with suppress(RequestFailed):  # It has just exited, or is about to listen again.
+                self._connection = ClientConnection(self._upkeep.description, request)
+        reply = self._connection.read_reply(steps, body_bytes_max) if self._connection else _DOWN
+        self._served_us = server.time_us
         self.close_client()
         return reply
 
@@ -299,14 +315,20 @@ class KeptServer:
         service, steps = upkeep.service, Steps(server, DiskGuard(upkeep.description))
         steps.allow(upkeep.description.request_timeout_ms if self._has_listened else self._start_ms)
         service.shim.set_run_time(context.timestamp_us)
-        with (
-            service.starting() if is_restart else nullcontext(),
-            server.keeping_sessions(),
-            upkeep.exits.open_for(execution, server.calls),
-            service.unreplicated.guarded(is_guarded),
-            service.shim.request(server.time_us, context.seed),
-        ):
-            yield steps
+        try:
+            with (
+                service.starting() if is_restart else nullcontext(),
+                server.keeping_sessions(),
+                upkeep.exits.open_for(execution, server.calls),
+                service.unreplicated.guarded(is_guarded),
+                service.shim.request(server.time_us, context.seed),
+            ):
+                yield steps
+        except UnreplicatedWrite as error:
+            if not steps.has_stopped:  # Otherwise an undo would also discard what it has saved in the stores.
+                raise
+            upkeep.notices.append(Notice(UNREPLICATED_FILE, error.path))
+            steps.lost_write = str(error)
         if not service.are_databases_running():
             raise RequestFailed("a database has exited")
 

@@ -25,6 +25,10 @@ class Steps:
     def __init__(self, server: KeptDaemon, disk: DiskGuard) -> None:
         self._server, self._disk = server, disk
         self._deadline_s, self._waits_us, self._due_us = 0.0, 0, 0
+        self.has_stopped = False
+        """Whether the run has carried out an ordered stop."""
+        self.lost_write = ""
+        """Describes a write of that run outside the stores, which was refused or removed."""
 
     def allow(self, time_ms: int) -> None:
         """From now on, the server may work for this long, and also wait for this long."""
@@ -72,8 +76,7 @@ class Steps:
             return False
         if self._server.calls and self._server.may_pause() and may_suspend:
             raise Suspended
-        if self._server.calls:
-            self._server.refuse_calls(*() if may_suspend else ["the reply to its request had already exceeded 1 MiB"])
+        if self._server.refuse_calls(*() if may_suspend else ["the reply to its request had already exceeded 1 MiB"]):
             return True
         length_us = min(self._due_us, self._waits_us)
         self._deadline_s += length_us / 1e6
@@ -95,6 +98,7 @@ class Steps:
     def stop(self, ending: Ending) -> Ending:
         """Let its next timers fire, since many servers save from those and not at a signal. Then stop it (J3)."""
         end_us = self._server.time_us + _DRAIN_US
+        self._server.drop_parked_call()
         while not ending.has_exited and self._server.time_us + ending.due_us < end_us:
             self._server.refuse_calls("the server was stopping")
             ending = self.pause(max(ending.due_us, _DRAIN_STEP_US))

@@ -250,3 +250,73 @@ def test_a_write_outside_the_stores_fails_its_request(cell: DaemonCell, is_first
     with tempfile.TemporaryDirectory(prefix="spare-test-", dir="/var/lib") as directory:  # No place for scratch files.
         reply = reply_to(cell, post(f"Path('{directory}', 'upload').write_text('data')"))
         assert (b"unreplicated-write" in reply, os.listdir(directory)) == (True, [])
+
+
+TRANSACTIONS = """
+import sqlite3
+def in_transaction(action):
+    database = sqlite3.connect(DATA / 'db.sqlite3', isolation_level=None)
+    database.execute('BEGIN IMMEDIATE')
+    action()
+    database.close()
+answered = threading.Event()
+"""
+
+
+@pytest.mark.parametrize("action", ["call('refused')", "time.sleep(0.01)"])
+def test_a_transaction_does_not_disturb_a_parked_call(cell: DaemonCell, action: str) -> None:
+    begin(cell, codes=[TRANSACTIONS] * 2)
+    ask(cell, "later(0, lambda: notes.extend([call('a'), call('b')]))")
+    ask(cell, f"in_transaction(lambda: {action})")
+    cell.start_gateway()
+    cell.wait(5)
+    assert (ask(cell, "notes"), [one.item.body for one in cell.sent]) == (["a", "b"], [b"a", b"b"])
+
+
+def test_no_other_call_gets_the_answer_that_a_transaction_has_waited_for_in_vain(cell: DaemonCell) -> None:
+    begin(cell, codes=[TRANSACTIONS] * 2)
+    ask(cell, "later(0, lambda: notes.extend([call('a'), answered.set() or time.sleep(0.001) or call('b')]))")
+    ask(cell, "later(0, lambda: in_transaction(lambda: answered.wait())) or time.sleep(0)")
+    ask(cell, "1")
+    cell.start_gateway()
+    cell.wait(5)
+    assert ask(cell, "notes") == ["failed", "b"]
+
+
+def test_a_server_that_saves_and_exits_just_before_a_request_keeps_its_writes(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "notes.append('a') or later(0.1, lambda: save() or os._exit(0))")
+    cell.now_us += 200_000
+    assert b"service-down" in reply_to(cell, post("notes"))
+    assert ask(cell, "notes") == ["a"]
+
+
+def test_a_server_that_does_not_listen_for_a_moment_keeps_its_memory(cell: DaemonCell) -> None:
+    begin(cell, codes=["here, away = sys.argv[1], sys.argv[1] + '~'"] * 2)
+    ask(cell, "notes.append('a') or os.rename(here, away) or later(0.1, lambda: os.rename(away, here))")
+    assert b"service-down" in reply_to(cell, post("notes"))
+    cell.now_us += 200_000
+    assert (ask(cell, "notes"), crashes(cell)) == (["a"], [])
+
+
+def test_requests_that_were_ordered_during_a_wait_see_different_times(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "time.sleep(0.5)")
+    assert len({ask(cell, "time.time_ns() // 1_000_000") for _ in range(5)}) == 5
+
+
+def test_each_process_gets_its_own_stop_signal(cell: DaemonCell) -> None:
+    code = "import os, signal; signal.signal(signal.SIGQUIT, lambda *_: os.mkdir(os.environ['DATA'] + '/quit'))"
+    begin(cell, change=with_process(code + "; signal.pause()", stop_signal="SIGQUIT"))
+    ask(cell, "notes.append('a')")
+    assert order(cell, RESTART) == 200
+    assert ask(cell, "notes, (DATA / 'quit').exists()") == (["a"], True)
+
+
+def test_a_stop_that_also_writes_outside_the_stores_keeps_what_it_has_saved(cell: DaemonCell) -> None:
+    with tempfile.TemporaryDirectory(prefix="spare-test-", dir="/var/lib") as directory:
+        begin(cell, codes=[f"import atexit; atexit.register(Path('{directory}', 'status').write_text, 'down')"])
+        ask(cell, "notes.append('a')")
+        assert (order(cell, RESTART), os.listdir(directory)) == (409, [])
+        assert ask(cell, "notes") == ["a"]
+        assert [f"{directory}/status" in one for one in crashes(cell)] == [True]
