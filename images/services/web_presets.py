@@ -397,6 +397,7 @@ def rack_tier(service: ServiceDescription, rack: Rack) -> WebTier:
         working_directory=rack.directory,
         directories=[SOCKETS],
         ready_address=f"unix:{WORKER_SOCKET}",
+        stop_signal="SIGQUIT",  # After SIGTERM, the worker exits without running the application's `at_exit`.
     )
     directives = [
         f"root {rack.directory.rstrip('/')}/public;",
