@@ -275,12 +275,15 @@ class Upkeep:
         except StrayChange as error:
             places, self._is_start_ordered, self._repeats_warm_up = error.places, True, False
             _logger.warning("the service writes while it starts, so the next request starts it: %s", places)
-            self.service.kill_application()
-            self.end_statements()
-            if not self.revive_databases():
-                self.discard()
+            self._kill_and_discard()
         self.service.shim.take_stray_writer()
         return places
+
+    def _kill_and_discard(self) -> None:
+        self.service.kill_application()
+        self.end_statements()
+        if not self.revive_databases():
+            self.discard()
 
     @property
     def are_databases_quiet(self) -> bool:
@@ -305,10 +308,7 @@ class Upkeep:
                 self.discard()
                 return operation()
             except StrayChange:  # A statement was already on its way to a database.
-                self.service.kill_application()
-                self.end_statements()
-                if not self.revive_databases():
-                    self.discard()
+                self._kill_and_discard()
                 return operation()
 
     @contextmanager
@@ -415,10 +415,9 @@ class Upkeep:
         for request in () if self.description.keeps_server else self.description.warm_up:
             context = RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32))
             self._start_application()
-            if self._is_start_ordered:
-                break
             self.begin_request(context)
             try:
+                self.start_if_ordered(context)
                 with self.service.starting():
                     status = self.service.request(own_request(request, self.description), context, 0).status
             except RequestFailed as error:
@@ -430,9 +429,11 @@ class Upkeep:
             if status >= 500:
                 failure = f"the warm-up request for {request.path} returned status {status}"
                 _logger.warning("%s", failure)
-            has_written |= self.discard()
+            has_written |= not self._is_start_ordered and self.discard()
             if not self._repeats_warm_up:
                 self.are_caches_stale = True
+        if self._is_start_ordered and self.description.warm_up:  # All pages need the writes of the start.
+            self._kill_and_discard()
         self._is_cold = False
         if has_written:
             self.are_caches_stale = True

@@ -10,7 +10,7 @@ from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.adapters.http.processes import is_alive
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.description import Request
-from exec_wrapper.protocol.wire import STARTING, STRAY_CHANGE, Notice
+from exec_wrapper.protocol.wire import STARTING, STRAY_CHANGE, WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, execute_within, get, post
 
@@ -27,7 +27,7 @@ def late(request, start_response):
     file.write_text(" ".join(records))
     if records[-1] == "hang":
         time.sleep(3600)
-    start_response("200 OK", [])
+    start_response("500 Error" if records[-1] == "broken" else "200 OK", [])
     return [file.read_bytes()]
 """
 
@@ -105,6 +105,12 @@ def test_a_start_that_writes_is_part_of_the_next_request(sites: Sites, replace_w
     assert execute(passive, post("/c")).reply.endswith(b"\r\na b c")
     assert blocks(passive) == 2
     assert STRAY_CHANGE not in dict(passive.take_notices())
+
+
+def test_a_warm_up_page_that_fails_is_reported_although_the_start_writes(sites: Sites) -> None:
+    adapter = started(sites, RESERVES, warm_up=[Request("/broken")])
+    assert dict(adapter.take_notices())[WARM_UP_FAILED].endswith("/broken returned status 500")
+    assert (execute(adapter, post("/a")).reply.endswith(b"\r\na"), blocks(adapter)) == (True, 1)
 
 
 @pytest.mark.parametrize("replace_workers", [False, True])
