@@ -88,6 +88,11 @@ def test_a_server_is_kept_unless_it_is_known_to_remember_nothing(section: str) -
     assert is_kept('reads = ["/"]\n') == (section not in ("php", "gunicorn", "rack", "psgi"))
 
 
+def test_unicorn_gets_the_only_stop_signal_after_which_its_worker_runs_at_exit() -> None:
+    service = msgspec.toml.decode(TOP + SECTIONS["rack"], type=ServiceDescription)
+    assert [one.stop_signal for one in compile_description(service).processes if one.name == "unicorn"] == ["SIGQUIT"]
+
+
 def built(directory: Path, preset: str, top: str, code: str) -> str:
     name = PROGRAMS[preset][0]
     (directory / name).write_text(code)
