@@ -145,7 +145,7 @@ class HealthMonitor:
             lacking=tuple(
                 sorted(set(cell.live_servers) - {record.server for record in clean if record.role is relied_on})
             ),
-            without_server=tuple(core.without_server()),
+            without_server=() if is_paused else tuple(core.without_server()),  # A pause admits no run.
             awaited_servers=silent if core.settings.witness_count and have_last_copies(cell, silent) else (),
             is_reboot_pending=bool(cell.revival.wanted_at) or status.is_paused,
             has_unapplied_update=has_unapplied_update,

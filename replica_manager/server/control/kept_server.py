@@ -19,6 +19,7 @@ from replica_manager.system.clock import monotonic_ms
 
 _TIMEOUT_S = 3600.0
 """Keeps a request that the cell never decides from blocking later ones forever."""
+_PAUSE_POLL_S = 0.02
 _HAS_MORE, _STOPPED = b"HTTP/1.1 202 ", (b"HTTP/1.1 200 ", b"HTTP/1.1 409 ")
 
 
@@ -46,6 +47,9 @@ class KeptServerRuns:
         core = self._server.core
         if not (core.keeps_server and self._server.health.takes_commands):
             return
+        while self._server.pause.is_paused:  # An upgrade has stopped the server. It starts as soon as that is over.
+            self._has_resumed = False
+            await asyncio.sleep(_PAUSE_POLL_S)
         if core.settings.server != min(core.cell.live_servers):
             self._has_resumed = True
             return
