@@ -50,7 +50,7 @@ def test_a_job_waits_for_the_end_of_a_hold(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_switch_is_prepared_once_the_service_says_that_its_daemons_have_stopped(monkeypatch) -> None:
     recovery = SimpleNamespace(prepares_switches=False, unprepared=None, prepared=None)
     core = ManagerCore.__new__(ManagerCore)
-    core.parts = SimpleNamespace(recovery=recovery, faults=SimpleNamespace(keeps_server=False))
+    core.parts = SimpleNamespace(recovery=recovery, settling=None, faults=SimpleNamespace(keeps_server=False))
     server: Any = SimpleNamespace(
         core=core,
         service_watch=SimpleNamespace(plans_restarts=lambda active: active == ["s0.g1"]),
