@@ -28,7 +28,7 @@ from exec_wrapper.protocol.image_interface import (
     PHP_SESSIONS,
     RESOLVER_PATH,
 )
-from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_SUFFIXES, selections
+from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_SUFFIXES, Selection
 
 _notes = logging.getLogger(NOTES_LOGGER)
 
@@ -323,9 +323,18 @@ def finish_tree(
         trust_authority(container, Path(AUTHORITY_PATH).read_bytes())
     if description.calls_any_host:
         tree.write("/etc/resolv.conf", Path(RESOLVER_PATH).read_bytes(), 0o644)
-    # A leftover in a store needs no removal: it is undone together with all else that a start writes.
-    kept = [file for file in leftovers if not any(store.holds(tree.root + file) for store in selections(description))]
-    return replace(description, container=replace(container.spec, leftovers=kept, lasting=list(lasting)))
+    stores = [_without(spec, [tree.root + inner for inner in leftovers]) for spec in description.stores]
+    spec = replace(container.spec, leftovers=leftovers, lasting=list(lasting))
+    return replace(description, stores=stores, container=spec)
+
+
+def _without(spec: StoreSpec, paths: Sequence[str]) -> StoreSpec:
+    """Exclude pid files and sockets from a store. Otherwise every start would write, and find those of the last."""
+    if spec.kind != "files" or spec.options.get("is_file"):
+        return spec
+    store = Selection({**spec.options, "path": os.path.realpath(spec.options["path"])})
+    held = [path.removeprefix(store.path) for path in paths if store.holds(path)]
+    return replace(spec, options={**spec.options, "exclude": [*store.patterns, *held]}) if held else spec
 
 
 def trust_authority(container: RunningContainer, certificate: bytes) -> None:
