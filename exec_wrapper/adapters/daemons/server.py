@@ -6,22 +6,24 @@ Its record is a `Life`, as for any daemon. Every request changes the history, si
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from http import HTTPStatus
 
 from exec_wrapper.adapters.daemons import rules
 from exec_wrapper.adapters.daemons.companions import Companions
 from exec_wrapper.adapters.daemons.connection import NO_REPLY, ClientConnection
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
+from exec_wrapper.adapters.daemons.lost_writes import LostWrites
 from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
 from exec_wrapper.adapters.daemons.runs import Daemons
 from exec_wrapper.adapters.daemons.steps import Steps, Suspended
-from exec_wrapper.adapters.errors import RequestFailed, UnreplicatedWrite
+from exec_wrapper.adapters.errors import RequestFailed
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import accepts_connections
 from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
+from exec_wrapper.adapters.outside import losses
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.keeper import Keeper
 from exec_wrapper.adapters.outside.ledger import INTERRUPTED, Verdict
@@ -31,7 +33,7 @@ from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
-from exec_wrapper.protocol.wire import UNREPLICATED_FILE, WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
@@ -79,7 +81,9 @@ class KeptServer:
         """The id under which the ledger has parked its first open call."""
         self._request: http.HttpRequest | None = None
         self._connection: ClientConnection | None = None
-        """Between runs, these two are those of the client that waits for that call (J7)."""
+        self._error: http.HttpReply | None = None
+        """Between runs, these three are those of the client that waits for that call (J7)."""
+        self._lost: LostWrites
 
     def is_lost(self, wish: Wish) -> bool:
         """Return whether this replica must abstain, because it lacks the server that has made the state (J2)."""
@@ -92,7 +96,7 @@ class KeptServer:
     def decide(self, wish: Wish, execution: Execution) -> Verdict | None:
         """Return the verdict, unless the server has to `run`."""
         life, now_us = self._daemons.life(SERVER), execution.ordered.timestamp_us
-        if execution.is_tentative:  # Any request may change the server's memory.
+        if execution.is_tentative and self._ledger.is_held:  # Any request may change the server's memory.
             return self._ledger.finish(execution, _DONE, has_changes=True)
         if wish == RESET:
             return self.end(_DONE, now_us, _LOST)
@@ -147,11 +151,14 @@ class KeptServer:
                 reply, ending = self._carry_out(ANSWER, steps, steps.finish(), body_bytes_max, reply)
             if not ending.has_exited:
                 self._companions.reap()
-            if not (wish in _STOPS or ending.is_cut) and (failure := self._exit()):
+            self._lost.check_background()
+            failure = "" if wish in _STOPS or ending.is_cut else self._exit()
+            if failure := failure or self._lost.of_open_file:
                 reply, ending = reply or NO_REPLY, steps.stop(ending)._replace(failure=failure)
                 self.close_client()
-        if steps.lost_write:
-            reply, ending = _HAS_FAILED, ending._replace(failure=ending.failure or steps.lost_write)
+                self._lost.check_background()
+        if self._lost.in_background and wish in _STOPS and ending.has_exited:
+            reply, ending = _HAS_FAILED, ending._replace(failure=ending.failure or self._lost.in_background)
         if ending.is_cut and not (self._has_listened or server.calls):  # The start goes on in the next run.
             self._upkeep.service.report_start(True)
         server.cut_us = now_us if ending.is_cut else None
@@ -163,6 +170,8 @@ class KeptServer:
             self._parked, has_answer = "", True
         verdict, self._parked = self._ledger.end_server_run(execution, reply, call, self._parked)
         server.has_parked_call = bool(self._parked)
+        if self._lost.in_background and not self._ledger.refuses_writes:
+            verdict.writes[losses.REFUSING] = b"1"
         is_unchanged = not (is_new or ending.has_exited or has_answer) and life == rules.recovered(life, now_us)
         if wish in _TICKS and is_unchanged and not (verdict.writes or self._upkeep.state.read_early()):
             return verdict._replace(keeps_changes=False)  # J4
@@ -203,13 +212,9 @@ class KeptServer:
         if isinstance(wish, http.HttpRequest):
             self._request = wish
         if self._request is not None:
-            with ExitStack() as guard, suppress(Suspended):
-                if not self._has_listened:  # What a start writes outside the stores, the next start writes again.
-                    if not self._await_start(steps):
-                        self.close_client()
-                        return NO_REPLY, steps.finish()
-                    guard.enter_context(self._upkeep.service.unreplicated.guarded())
-                return self._serve(steps, self._request, body_bytes_max), steps.finish()
+            with suppress(Suspended):
+                return self._answer(steps, self._request, body_bytes_max, ending)
+            self._error = self._lost.check_request() or self._error
             return None, ending._replace(is_cut=True)
         if wish in _STOPS and not ending.has_exited:
             return self._stop(steps)
@@ -218,6 +223,23 @@ class KeptServer:
                 self._await_start(steps)
             ending = steps.finish()
         return reply or (_HAS_MORE if ending.is_cut else _DONE), ending
+
+    def _answer(
+        self, steps: Steps, request: http.HttpRequest, body_bytes_max: int, ending: Ending
+    ) -> tuple[http.HttpReply, Ending]:
+        if not self._has_listened:  # What a start writes outside the stores, the next start writes again.
+            if not self._await_start(steps):
+                self.close_client()
+                return NO_REPLY, steps.finish()
+            self._upkeep.service.unreplicated.begin_guard()
+        if self._connection is None and not ending.is_cut:
+            self._lost.check_background()
+        if self._lost.in_background and not request.head().startswith(losses.SAFE_METHODS):
+            self.close_client()
+            return losses.REFUSED, ending
+        earlier_error = self._error
+        reply, ending = self._serve(steps, request, body_bytes_max), steps.finish()
+        return self._lost.check_request() or earlier_error or reply, ending
 
     def _stop(self, steps: Steps) -> tuple[http.HttpReply, Ending]:
         """Stop the daemons, which may take further runs, and then the server (J8)."""
@@ -232,7 +254,6 @@ class KeptServer:
             return _HAS_MORE, ending
         self._had_cron = has_cron
         ending = steps.stop(ending)
-        steps.has_stopped = True
         return _HAS_FAILED if ending.failure or companions.has_failed else _DONE, ending
 
     def _after_exit(self, life: Life, wish: Wish, now_us: int, failure: str) -> Life:
@@ -263,7 +284,7 @@ class KeptServer:
         """Close the connection of the present client, if there is one."""
         if self._connection is not None:
             self._connection.close()
-        self._request = self._connection = None
+        self._request = self._connection = self._error = None
 
     def _exit(self) -> str:
         """Describe the exit of one of the server's processes, if there was one. The others must then stop (J6)."""
@@ -315,20 +336,15 @@ class KeptServer:
         service, steps = upkeep.service, Steps(server, DiskGuard(upkeep.description))
         steps.allow(upkeep.description.request_timeout_ms if self._has_listened else self._start_ms)
         service.shim.set_run_time(context.timestamp_us)
-        try:
-            with (
-                service.starting() if is_restart else nullcontext(),
-                server.keeping_sessions(),
-                upkeep.exits.open_for(execution, server.calls),
-                service.unreplicated.guarded(is_guarded),
-                service.shim.request(server.time_us, context.seed),
-            ):
-                yield steps
-        except UnreplicatedWrite as error:
-            if not steps.has_stopped:  # Otherwise an undo would also discard what it has saved in the stores.
-                raise
-            upkeep.notices.append(Notice(UNREPLICATED_FILE, error.path))
-            steps.lost_write = str(error)
+        self._lost = LostWrites(upkeep, server)
+        with (
+            service.starting() if is_restart else nullcontext(),
+            server.keeping_sessions(),
+            upkeep.exits.open_for(execution, server.calls),
+            service.unreplicated.guarded(is_guarded),
+            service.shim.request(server.time_us, context.seed),
+        ):
+            yield steps
         if not service.are_databases_running():
             raise RequestFailed("a database has exited")
 

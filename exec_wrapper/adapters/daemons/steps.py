@@ -25,10 +25,6 @@ class Steps:
     def __init__(self, server: KeptDaemon, disk: DiskGuard) -> None:
         self._server, self._disk = server, disk
         self._deadline_s, self._waits_us, self._due_us = 0.0, 0, 0
-        self.has_stopped = False
-        """Whether the run has carried out an ordered stop."""
-        self.lost_write = ""
-        """Describes a write of that run outside the stores, which was refused or removed."""
 
     def allow(self, time_ms: int) -> None:
         """From now on, the server may work for this long, and also wait for this long."""

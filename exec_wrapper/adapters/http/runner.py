@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import cast
 
+from exec_wrapper.adapters.daemons import lost_writes
 from exec_wrapper.adapters.daemons.rules import Step
 from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
 from exec_wrapper.adapters.daemons.server import ANSWER, KeptServer, Wish
@@ -79,6 +80,7 @@ _FAILURES = (
     http.UNSUPPORTED,
     http.ENDLESS_REPLY,
     http.UNREPLICATED,
+    lost_writes.UNREPLICATED,
 )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from exec_wrapper.adapters.container.tree import Tree
-from exec_wrapper.adapters.errors import UnreplicatedWrite, UnseenMapping
+from exec_wrapper.adapters.errors import UnreplicatedWrite, UnseenMapping, WorkerCrashed
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.image_interface import GUARD_VARIABLE, OUTSIDE_DOMAIN_VARIABLE
@@ -44,18 +44,31 @@ class UnreplicatedFiles:
             UnreplicatedWrite: they have left some, tried to change an older file, or could through a mapping.
             UnseenMapping: they have tried to make a shared mapping writable.
         """
-        if is_needed and self._is_on:
-            self._refuse_lasting_mappings()
-        self._shim.guard_files(is_needed and self._is_on)
+        if is_needed:
+            self.begin_guard()
         try:
             yield
         finally:
-            report = self._shim.end_file_guard()
-            removed = [path for path in report.new_paths if self._remove_data(path)]
+            error, _ = self.take_error()
+            self._shim.guard_files(False)
+        if error:
+            raise error
+
+    def begin_guard(self) -> None:
+        """Guard the rest of the present block of `guarded`. Raises `UnreplicatedWrite` for a lasting mapping."""
+        if self._is_on:
+            self._refuse_lasting_mappings()
+            self._shim.guard_files(True)
+
+    def take_error(self) -> tuple[WorkerCrashed | None, list[str]]:
+        """Remove the data that was left since the last call. Return what `guarded` would raise, and those paths."""
+        report = self._shim.take_file_report()
+        removed = [path for path in report.new_paths if self._remove_data(path)]
         if report.is_mapping_refused:
-            raise UnseenMapping(f"it has used mprotect to make a shared mapping of {report.refused_path} writable")
-        if report.refused_path or removed:
-            raise UnreplicatedWrite(report.refused_path or removed[0])
+            text = f"it has used mprotect to make a shared mapping of {report.refused_path} writable"
+            return UnseenMapping(text), removed
+        path = report.refused_path or next(iter(removed), "")
+        return UnreplicatedWrite(path) if path else None, removed
 
     def _refuse_lasting_mappings(self) -> None:
         """Refuse to serve while a mapping from the start lasts, since nothing would show a write through it."""

@@ -157,9 +157,14 @@ class Ledger:
         return _HOLD in self._stored
 
     @property
+    def refuses_writes(self) -> bool:
+        """Whether an acknowledged write may be lost, and the operator has yet to accept that."""
+        return losses.REFUSING in self._stored
+
+    @property
     def allows_groups(self) -> bool:
         """Whether `begin` has every client's request executed, and lets it keep its changes."""
-        return not self.is_held and losses.REFUSING not in self._stored
+        return not (self.is_held or self.refuses_writes)
 
     def begin(self, payload: bytes, context: RequestContext) -> Verdict | Execution:
         """Decide whether the service executes a request, and which one."""
@@ -172,7 +177,7 @@ class Ledger:
         if operator is not None and operator.kind == LOSSES:
             turn = self._turn(context)
             return turn.verdict(losses.operate(turn.records, operator))
-        is_held, is_refusing = _HOLD in self._stored, losses.REFUSING in self._stored and not payload.startswith(PREFIX)
+        is_held, is_refusing = self.is_held, self.refuses_writes and not payload.startswith(PREFIX)
         if is_held and not payload.startswith(_READS):
             return self._turn(context).busy()
         if is_refusing and not payload.startswith(self._safe_starts):

@@ -3,6 +3,7 @@
 A domain's own knowledge must not affect a reply, since the others may not share it. So the managers order the reports
 as requests, and the decision is in replicated records: `loss.DOMAIN` for each report, and `refusing`. It is voted on,
 and survives with the state. It does not depend on the description, so all images decide alike during a roll-out.
+All replicas of a kept server see its lost write in the same run, so that run writes `refusing` itself.
 """
 
 import re

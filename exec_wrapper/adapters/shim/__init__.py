@@ -213,7 +213,7 @@ _PAGE_BYTES = ctypes.sizeof(_Page)
 _PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
 _ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
 _SLEEPS = slice(_Page.sleeps.offset, _Page.sleeps.offset + _Page.sleeps.size)
-_FILE_GUARD = slice(_Page.guards_files.offset, _Page.new_paths.offset + _Page.new_paths.size)
+_FILE_GUARD = slice(_Page.is_mapping_refused.offset, _Page.new_paths.offset + _Page.new_paths.size)
 
 
 class FileReport(NamedTuple):
@@ -428,7 +428,7 @@ class Shim:
         self._page.console_device, self._page.console_inode = console.st_dev, console.st_ino
 
     def guard_files(self, is_on: bool) -> None:
-        """Say whether requests are kept from changing the other paths, until `end_file_guard`."""
+        """Say whether requests are kept from changing the other paths."""
         self._page.guards_files = is_on
 
     def mapped_paths(self) -> list[str]:
@@ -439,10 +439,9 @@ class Shim:
         ctypes.memset(self._page.mapped_paths, 0, _Page.mapped_paths.size)
         self._page.mapped_path_bytes = 0
 
-    def end_file_guard(self) -> FileReport:
-        """Return what has happened since `guard_files`."""
+    def take_file_report(self) -> FileReport:
+        """Return what has happened to guarded paths since the last call."""
         page = self._page
-        page.guards_files = False
         if not (page.new_path_bytes or page.refused_path):
             return FileReport()
         new_paths = _paths(page.new_paths)

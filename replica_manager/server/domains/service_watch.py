@@ -63,7 +63,8 @@ _WRITES_LOST: Final = Condition(
 _WRITES_REFUSED: Final = Condition(
     Effect.DEGRADED,
     Kind.WRITES_REFUSED,
-    "clients cannot write, because acknowledged writes may be lost; `spare service acknowledge` ends that",
+    "clients cannot write, because acknowledged writes may be lost; see `spare events -k stray_change"
+    " -k unreplicated_file`, and then run `spare service acknowledge`",
 )
 _DAEMON_FAILING: Final = Condition(
     Effect.DEGRADED,

@@ -1,10 +1,8 @@
 """A kept server on two replicas, which must agree on everything. Source: docs/internals/rules/kept-servers.md."""
 
 import ast
-import os
 import re
 import sys
-import tempfile
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -243,15 +241,6 @@ def test_an_abandoned_call_costs_no_memory(cell: DaemonCell) -> None:
     assert ask(cell, "notes") == ["before", "failed"]
 
 
-@pytest.mark.parametrize("is_first", [True, False])
-def test_a_write_outside_the_stores_fails_its_request(cell: DaemonCell, is_first: bool) -> None:
-    begin(cell)
-    assert is_first or ask(cell, "1")
-    with tempfile.TemporaryDirectory(prefix="spare-test-", dir="/var/lib") as directory:  # No place for scratch files.
-        reply = reply_to(cell, post(f"Path('{directory}', 'upload').write_text('data')"))
-        assert (b"unreplicated-write" in reply, os.listdir(directory)) == (True, [])
-
-
 TRANSACTIONS = """
 import sqlite3
 def in_transaction(action):
@@ -311,12 +300,3 @@ def test_each_process_gets_its_own_stop_signal(cell: DaemonCell) -> None:
     ask(cell, "notes.append('a')")
     assert order(cell, RESTART) == 200
     assert ask(cell, "notes, (DATA / 'quit').exists()") == (["a"], True)
-
-
-def test_a_stop_that_also_writes_outside_the_stores_keeps_what_it_has_saved(cell: DaemonCell) -> None:
-    with tempfile.TemporaryDirectory(prefix="spare-test-", dir="/var/lib") as directory:
-        begin(cell, codes=[f"import atexit; atexit.register(Path('{directory}', 'status').write_text, 'down')"])
-        ask(cell, "notes.append('a')")
-        assert (order(cell, RESTART), os.listdir(directory)) == (409, [])
-        assert ask(cell, "notes") == ["a"]
-        assert [f"{directory}/status" in one for one in crashes(cell)] == [True]
