@@ -15,6 +15,7 @@ struct thread {
     int status_file;
     bool is_traced;
     bool is_hot;          /* it may have run since the last scan */
+    bool has_answered;    /* it is a database's, and has lately run, so it probably will again */
     bool is_settled;      /* nothing can have woken it since it was idle, so it needs no scan */
     char state;           /* at the last scan, as in proc(5) */
     long run_count;       /* see `read_run_count` */
@@ -216,6 +217,7 @@ static bool is_blocked(struct thread *one) {
         return one->is_hot = true, false;
     if (!count) count = number_in(text_of(one->status_file), "\nvoluntary_ctxt_switches:");
     one->is_hot = count != one->run_count, one->run_count = count;
+    one->has_answered |= one->is_hot && !one->is_traced;
     return true;
 }
 
@@ -224,6 +226,8 @@ static bool is_any(const struct thread *one) { return true; }
 /* One pass could miss a thread that wakes an earlier one and then blocks. So all must be unchanged since their last
  * scan. Those that have probably run are scanned once more before that pass. */
 static bool are_idle(bool (*matters)(const struct thread *), bool includes_databases) {
+    for (struct thread *one = threads; one && includes_databases; one = one->next)
+        one->is_hot |= one->has_answered, one->has_answered = false;
     for (int attempt = 0; attempt < 4; attempt++) {
         bool has_changed = false;
 #define IS_INCLUDED(one) (one->is_traced ? matters(one) : includes_databases)

@@ -65,8 +65,10 @@ static bool has_yielded(struct thread *one, long result) {
 }
 
 /* Returns whether the end of the call must be seen, because it may block or end the turn. */
-static bool may_yield(const struct user_regs_struct *call) {
+static bool may_yield(const struct thread *one) {
+    const struct user_regs_struct *call = &one->entry;
     switch (call->orig_rax) {
+    case SYS_sendto: return one->id != turn || !(call->r10 & MSG_DONTWAIT);
     case SYS_fcntl: return (int)call->rsi != F_SETLK;
     case SYS_rename: case SYS_renameat: case SYS_renameat2: case SYS_unlink: case SYS_unlinkat: case SYS_setsockopt:
     case SYS_listen: case SYS_mmap: case SYS_mprotect: case SYS_clock_gettime:
