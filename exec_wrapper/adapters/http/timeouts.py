@@ -1,9 +1,13 @@
 """Finds the threads that will wake up by themselves. The kernel shows their system calls, even without the shim.
 
-Source: proc(5), "/proc/pid/syscall"; the system calls of Linux on x86-64.
+Source: proc(5), "/proc/pid/syscall", "/proc/pid/fdinfo" and "/proc/pid/timers";
+the system calls of Linux on x86-64.
 """
 
-from collections.abc import Collection, Iterable
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
 
 from exec_wrapper.adapters.http import process_table as table
 
@@ -38,18 +42,40 @@ _NUMBERS = {_POLL: 2, _EPOLL: 3, _EPOLL_WITH_MASK: 3, _RESTART: 2}
 """The argument that is its timeout. A call is restarted after a pause. Only a `poll` may then have no timeout."""
 _WATCHED_COUNTS = {_SELECT: 0, _PSELECT: 0, _POLL: 1, _PPOLL: 1, _EPOLL: 2, _EPOLL_WITH_MASK: 2, _EPOLL_PRECISE: 2}
 """The argument that is 0 unless it watches descriptors."""
+_ARMED = re.compile(r"(?m)^it_value: \((?!0, 0\))")
+_TIMER = re.compile(r"(?m)^signal: (?!26/)")
+"""Every Ruby process has a timer for `SIGVTALRM`, which only interrupts its own threads."""
 
 
-def timed_threads(workers: Iterable[int], others: Iterable[int], announced: Collection[int] = ()) -> set[int]:
-    """Return the threads of these processes that wait with a timeout.
+def timed_threads(workers: Collection[int], others: Collection[int], announced: Collection[int] = ()) -> set[int]:
+    """Return the threads of these processes that wait with a timeout, or for a timer of the kernel.
 
     A worker's first thread may wait in that way for its next connection. The `announced` threads are known to have one.
     """
     found = {thread for pid in others for thread in table.threads(pid) if _is_timed(thread, announced)}
     for worker in workers:
         found.update(thread for thread in table.threads(worker) if _is_timed(thread, announced, thread == worker))
+    found.update(filter(_has_armed_timerfd, (*workers, *others)), filter(_has_posix_timer, others))
     # Ruby keeps a thread that has ended for 3 s, without a name.
     return {thread for thread in found if (name := table.thread_name(thread)) and not name.startswith(_HARMLESS)}
+
+
+def _has_armed_timerfd(process_id: int) -> bool:
+    with suppress(PermissionError):
+        links = [link for link, target in table.open_paths(process_id).items() if target == "anon_inode:[timerfd]"]
+        return any(_has_line(link.replace("/fd/", "/fdinfo/"), _ARMED) for link in links)
+    return False
+
+
+def _has_posix_timer(process_id: int) -> bool:
+    """The kernel does not show whether it is armed. A worker may have one for its own limit on a request's time."""
+    return _has_line(f"/proc/{process_id}/timers", _TIMER)
+
+
+def _has_line(path: str, pattern: re.Pattern[str]) -> bool:
+    with suppress(OSError):
+        return bool(pattern.search(Path(path).read_text(encoding="ascii")))
+    return False
 
 
 def _is_timed(thread: int, announced: Collection[int], accepts: bool = False) -> bool:

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 HOUR_MS = 3_600_000
 """A test that waits for a request's timeout would not end."""
 PYTHON = """
-import concurrent.futures, multiprocessing, os, queue, select, signal, subprocess, threading, time
+import concurrent.futures, ctypes, multiprocessing, os, queue, select, signal, subprocess, threading, time
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -34,6 +34,11 @@ def forever(work):
         work()
 def alarm(*times_s):
     signal.signal(signal.SIGALRM, write), signal.setitimer(signal.ITIMER_REAL, *times_s)
+def await_timerfd(length_ms):
+    libc = ctypes.CDLL(None)
+    file = libc.timerfd_create(time.CLOCK_MONOTONIC, 0)
+    libc.timerfd_settime(file, 0, (ctypes.c_long * 4)(0, 0, 0, length_ms * 10**6), None)
+    os.read(file, 8)
 def tell_helper(line):
     print(line, file=helper.stdin, flush=True)
 
@@ -112,6 +117,7 @@ def _short_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
         "pool.submit(lambda: (time.sleep(0.2), write()))",
         "tell_helper('sleep 0.2; echo x >$NOTES/late')",
         "alarm(0.2)",
+        "thread(lambda: (await_timerfd(200), write()))",
     ],
 )
 def test_what_a_request_starts_or_wakes_belongs_to_it(gunicorn: GenericAdapter, code: str) -> None:
@@ -133,6 +139,11 @@ def test_what_a_request_starts_or_wakes_belongs_to_it(gunicorn: GenericAdapter, 
 def test_a_request_is_refused_at_once_if_its_work_wakes_up_too_late(gunicorn: GenericAdapter, code: str) -> None:
     assert is_refused(gunicorn, f"write(), {code}")
     assert execute(gunicorn, get("/")).reply.endswith(b"ok")
+
+
+@pytest.mark.long
+def test_a_child_that_waits_for_a_posix_timer_is_not_left_behind(gunicorn: GenericAdapter) -> None:
+    assert is_refused(gunicorn, "subprocess.Popen('timeout 9000 cat; :', shell=True, stdin=os.pipe()[0])", 2000)
 
 
 def test_a_timer_that_is_cancelled_does_no_harm(gunicorn: GenericAdapter) -> None:
