@@ -5,6 +5,7 @@ Field names are the keys of the file. Rules that involve several keys are in
 """
 
 import fnmatch
+import re
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -20,6 +21,14 @@ SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
 """The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
+_PHP_FALSE: Final = ("", "0", "false", "off", "no", "none")
+_APACHE_LOADS: Final = re.compile(r"(?im)^\s*(?:LoadModule|Include|IncludeOptional)\s|^\s*RewriteMap\s.*prg:")
+_FORGETFUL_MODULE: Final = re.compile(
+    r"access_compat|actions|alias|allowmethods|asis|auth_(?:basic|form)|authn_(?:anon|core|dbm|file)|autoindex|brotli"
+    r"|authz_(?:core|dbm|groupfile|host|owner|svn|user)|cgi|dav(?:_fs|_lock|_svn)?|deflate|dir|env|expires|filter"
+    r"|headers|include|mime(?:_magic)?|mpm_prefork|negotiation|remoteip|request|rewrite|sed|session(?:_cookie|_crypto)?"
+    r"|setenvif|speling|substitute|userdir|vhost_alias"
+)
 
 
 def _text(pattern: str, description: str) -> Meta:
@@ -101,6 +110,11 @@ class Php(Struct, frozen=True):
     nginx: str = ""
     """Additional directives for nginx's `server` block."""
 
+    @property
+    def remembers_nothing(self) -> bool:
+        """Whether all that a script has in memory ends with its request."""
+        return str(self.ini.get("apc.enabled", "")).strip("\"'").lower() in _PHP_FALSE
+
 
 class Gunicorn(Struct, frozen=True):
     """Preset: nginx in front of one synchronous gunicorn worker."""
@@ -181,6 +195,12 @@ class Apache(Struct, frozen=True):
     """Additional directives for the virtual host."""
     server_config: str = ""
     """Additional directives that Apache accepts only outside a virtual host."""
+
+    @property
+    def remembers_nothing(self) -> bool:
+        """Whether no module, such as `wsgi` or `perl`, can keep the application's code running between requests."""
+        may_load_others = _APACHE_LOADS.search(f"{self.config}\n{self.server_config}")
+        return not may_load_others and all(map(_FORGETFUL_MODULE.fullmatch, self.modules))
 
 
 class Container(Struct, frozen=True):
@@ -505,9 +525,8 @@ class ServiceDescription(Struct, frozen=True):
             return self.server == "kept"
         if self.served_database or self.nfs:
             return False
-        if self.reads:  # The end of a request is certain only for a synchronous worker.
-            return not (self.php or self.gunicorn or self.rack or self.psgi)
-        return not (self.php or self.apache) or bool(self.process or self.daemon)
+        preset = self.php or self.apache
+        return not (preset and preset.remembers_nothing) or bool(self.process or self.daemon)
 
     @property
     def variable_owners(self) -> dict[tuple[str | int, ...], ServiceDescription | Daemon]:

@@ -413,7 +413,7 @@ def _check_daemons(service: ServiceDescription, report: Report) -> None:
 
 def _check_kept(service: ServiceDescription, report: Report) -> None:
     if service.is_kept and service.reads and not (service.node or service.java or service.apache):
-        hint = 'remove it, or write server = "replaceable" if the server does no work after its replies'
+        hint = 'remove it, or write server = "replaceable" if the server may be killed between any two requests'
         message = 'cannot be combined with server = "kept", the default for most servers'
         report.error(("reads",), message, hint, uses=(("server",),))
 

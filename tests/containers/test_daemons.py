@@ -80,5 +80,5 @@ def test_its_variables_override_the_shared_ones_and_the_image_accepts_a_gateway(
 def test_daemons_need_best_effort_determinism(tmp_path: Path, determinism: str) -> None:
     (tmp_path / "spare.toml").write_text(f'[service]\nimage = "a"\ndeterminism = "{determinism}"')
     path = tmp_path / "service.toml"
-    path.write_text(f'name = "a"\nreads = ["/"]\n[gunicorn]\napp = "a"\ndirectory = "/srv"\n{DAEMON}command = ["work"]')
+    path.write_text(f'name = "a"\nserver = "replaceable"\n[php]\nroot = "/srv"\n{DAEMON}command = ["work"]')
     assert any("strict voting" in one.message for one in check_description(path)) == (determinism == "strict")

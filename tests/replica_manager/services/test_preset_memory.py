@@ -85,7 +85,23 @@ def test_a_server_is_kept_unless_it_is_known_to_remember_nothing(section: str) -
     assert is_kept(sections='[[daemon]]\nname = "jobs"\ncommand = ["jobs"]\n')
     assert is_kept('server = "kept"\n')
     assert not is_kept('server = "replaceable"\n')
-    assert is_kept('reads = ["/"]\n') == (section not in ("php", "gunicorn", "rack", "psgi"))
+    assert is_kept('reads = ["/"]\n') == is_kept()
+    assert is_kept('reads = ["/"]\n', '[[daemon]]\nname = "jobs"\ncommand = ["jobs"]\n')
+
+
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        ('[apache]\nmodules = ["dav", "dav_fs"]', False),
+        ('[apache]\nmodules = ["dav", "wsgi"]', True),
+        ('[apache]\nserver_config = "loadmodule perl_module /a.so"', True),
+        ('[apache]\nconfig = "RewriteMap a prg:/a"', True),
+        ('[php]\nroot = "/srv"\nini = { "apc.enabled" = "Off" }', False),
+        ('[php]\nroot = "/srv"\nini = { "apc.enabled" = true }', True),
+    ],
+)
+def test_php_and_apache_are_kept_if_a_setting_gives_them_memory(text: str, is_kept: bool) -> None:
+    assert msgspec.toml.decode(TOP + text, type=ServiceDescription).is_kept == is_kept
 
 
 def test_unicorn_gets_the_only_stop_signal_after_which_its_worker_runs_at_exit() -> None:
