@@ -109,11 +109,16 @@ class KeptDaemon:
         self._supervisor.take_failed_status()
         return failed_status
 
-    def open_paths(self) -> list[str]:
-        """Return the files and directories that it has open, or has mapped for writing."""
-        process_ids = (pid for group in self._groups for pid in process_table.tagged(group.tag))
-        found = ({**process_table.open_paths(pid), **mapped_paths(pid)} for pid in process_ids)
-        return [path for paths in found for path in paths.values()]
+    def process_ids(self) -> list[int]:
+        """Return the ids of all its processes."""
+        return [pid for group in self._groups for pid in process_table.tagged(group.tag)]
+
+    def deleted_files(self) -> set[str]:
+        """Return the links in /proc to the stores' files that are gone, but that it has open or mapped for writing."""
+        stores = selections(self._upkeep.description)
+        found = ({**process_table.open_paths(pid), **mapped_paths(pid)} for pid in self.process_ids())
+        gone = ((link, path) for paths in found for link, path in paths.items() if path.endswith(" (deleted)"))
+        return {link for link, path in gone if any(store.holds(path.removesuffix(" (deleted)")) for store in stores)}
 
     def kill(self) -> None:
         """End all its processes."""

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from exec_wrapper.adapters.container.server import Launch
 from exec_wrapper.adapters.daemons import parking, rules
+from exec_wrapper.adapters.daemons.backlog import Backlog
 from exec_wrapper.adapters.daemons.group import Group
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.daemons.rules import Life, Step
@@ -31,7 +32,6 @@ from exec_wrapper.protocol.description import Process
 from exec_wrapper.protocol.operator_requests import SERVER
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_FAILING, Notice
 from exec_wrapper.service_adapter import RequestContext
-from exec_wrapper.stores.files.selection import selections
 
 _logger = logging.getLogger(__name__)
 
@@ -48,6 +48,15 @@ class _Known(NamedTuple):
     spec: Process
     parked: int | None
     """Its index in `Container.lasting`, if the container starts it."""
+
+
+class _BeforeCommand(NamedTuple):
+    """A frozen daemon at the beginning of a command. That holds until its next run."""
+
+    last_run: int
+    cursor: int
+    backlog: Backlog
+    deleted_files: set[str]
 
 
 class Daemons:
@@ -80,7 +89,9 @@ class Daemons:
         self._changes: deque[int] = deque(maxlen=_CHANGES_MAX)
         """The sequence numbers of the last updates."""
         self._may_have_lost_files: list[str] = []
+        self._before_command: dict[str, _BeforeCommand] = {}
         self._alarm, self._alarm_version = "", -1
+        self._service.on_command = self._note_command
 
     def __bool__(self) -> bool:
         """Whether the service has any."""
@@ -98,7 +109,22 @@ class Daemons:
             self._changes.pop()
         for name in [name for name, daemon in self._kept.items() if daemon.sequence >= sequence]:
             self.kill(name)
+        for name in self._kept:
+            if (before := self._unchanged_since_command(name)) and before.cursor >= sequence:
+                before.backlog.drop()
         self._may_have_lost_files = list(self._kept)
+
+    def _note_command(self) -> None:
+        sequence = self._upkeep.state.cursor()
+        for name, daemon in self._kept.items():
+            earlier = self._unchanged_since_command(name)  # The undo of that command may be yet to be examined.
+            deleted_files = earlier.deleted_files if earlier else daemon.deleted_files()
+            backlog = Backlog(daemon.process_ids())
+            self._before_command[name] = _BeforeCommand(daemon.sequence, sequence, backlog, deleted_files)
+
+    def _unchanged_since_command(self, name: str) -> _BeforeCommand | None:
+        before = self._before_command.get(name)
+        return before if before and before.last_run == self._kept[name].sequence else None
 
     def has_missed_change(self, name: str) -> bool:
         """Return whether another request has changed the state since the last run of a daemon."""
@@ -112,6 +138,7 @@ class Daemons:
         """End the processes of a daemon, if it has any."""
         if (daemon := self._kept.pop(name, None)) is not None:
             daemon.kill()
+        self._before_command.pop(name, None)
         for inner in self._own_leftovers.pop(name, ()):
             assert self._service.container is not None
             self._service.container.tree.remove(inner)
@@ -123,10 +150,10 @@ class Daemons:
         """
         if name in self._may_have_lost_files:
             self._may_have_lost_files.remove(name)
-            paths = self._kept[name].open_paths() if name in self._kept else []
-            gone = [path.removesuffix(" (deleted)") for path in paths if path.endswith(" (deleted)")]
-            if any(store.holds(path) for store in selections(self._upkeep.description) for path in gone):
-                self.kill(name)
+            if name in self._kept:
+                before = self._unchanged_since_command(name)
+                if self._kept[name].deleted_files().difference(before.deleted_files if before else ()):
+                    self.kill(name)
         return self._kept[name].history if name in self._kept else None
 
     # ── the records ──

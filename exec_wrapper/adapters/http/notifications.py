@@ -115,7 +115,7 @@ class HeldNotifications:
             if backend not in sessions:
                 self._held = [one for one in self._held if one.backend != backend]
             elif sessions[backend]:
-                with suppress(ProcessLookupError, ConnectionError), _borrow(backend, descriptor) as connection:
+                with suppress(ProcessLookupError, ConnectionError), borrow_socket(backend, descriptor) as connection:
                     has_delivered |= self._send_batch(backend, connection)
         return has_delivered
 
@@ -168,7 +168,7 @@ def _is_working(backend: int) -> bool:
     return False
 
 
-def _borrow(process_id: int, descriptor: int) -> socket.socket:
+def borrow_socket(process_id: int, descriptor: int) -> socket.socket:
     """Return a copy of another process's socket."""
     handle = _checked(_libc.syscall(_SYS_PIDFD_OPEN, process_id, 0))
     try:

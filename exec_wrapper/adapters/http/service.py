@@ -119,6 +119,7 @@ class Service:
         self.shim.fixes_addresses = description.fixed_addresses
         self.exits: Exits = _NoExits()
         self.report_start: Callable[[bool], object] = lambda _is_starting: None
+        self.on_command: Callable[[], object] = lambda: None
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
@@ -448,6 +449,7 @@ class Service:
         Raises:
             RequestFailed: as `request` does.
         """
+        self.on_command()
         deadline_s = time.monotonic() + command.timeout_ms / 1000
         with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check, ExitStack() as stack:
             stdin.write(text.encode())

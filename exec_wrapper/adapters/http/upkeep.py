@@ -2,7 +2,7 @@
 
 A change is *stray* if no request has caused it. A process and the stores belong to the same moment, so an undo or an
 applied update makes the application's caches *stale*, and its processes are replaced before the next request. A start
-that writes is undone with its processes. From then on, the start is *ordered*: it is a part of the next request.
+that writes is undone with its processes, and is then *ordered*: it is a part of the next request, and serves no other.
 """
 
 import logging
@@ -97,6 +97,7 @@ class Upkeep:
         self.description, self._clients, self.is_snapshot_open = description, clients, False
         self._are_caches_stale = self._is_start_ordered = self.is_restart_due = False
         """`is_restart_due` asks for `prepare_service` in idle time."""
+        self._has_started_in_request = False
         self.restarts_application = any(
             not (spec.is_database or spec.is_stateless or spec.replace_workers) for spec in description.processes
         )
@@ -192,6 +193,7 @@ class Upkeep:
         if not self._is_start_ordered or self.service.is_application_running():
             return False
         self.exits.forget_callers()
+        self._has_started_in_request = True
         self.service.start_in_request(context)
         return True
 
@@ -224,7 +226,12 @@ class Upkeep:
             self.lanes.expire_caches()  # Undoing a parked request may have replaced files.
             self._start_application()
         self.undo_strays(self.are_databases_quiet)
-        if self._is_start_ordered and (self.are_caches_stale or not self.service.is_application_running()):
+        if self._has_started_in_request:  # A replica that takes over must start it, so all do while that writes (W6).
+            self._has_started_in_request = self._is_start_ordered = False
+            self.lanes.stop_additional()
+            self.service.kill_application()
+            self._start_application()
+        elif self._is_start_ordered:
             self.service.kill_application()
         elif not self.service.is_application_running():
             _logger.warning("a process of the service is not running; restarting the application")
@@ -268,7 +275,7 @@ class Upkeep:
         return cause and f"the data needs `spare service upgrade` for this container image: {cause}"
 
     def _undo_start(self) -> str:
-        """If a start has written, undo that with its processes, and order all further starts. Return the places."""
+        """If a start has written, undo that with its processes, and order the next start. Return the places."""
         self._is_cold, places = True, ""
         try:
             self.state.check_unchanged()
@@ -382,12 +389,15 @@ class Upkeep:
     def discard(self) -> bool:
         """Undo the changes since the last capture, and return whether there were any."""
         try:
-            return self.state.discard()
+            has_changed = self.state.discard()
         except RestartNeeded:
             self.restart_databases()
             return True
         finally:
             self.notifications.forget_from()
+        if self.memory and (has_changed or self.description.keeps_server):  # A command may have called that server.
+            self.memory.forget_from(self.state.cursor())
+        return has_changed
 
     def restart_databases(self) -> None:
         """Kill the service, and rebuild the content of its databases."""
@@ -433,6 +443,7 @@ class Upkeep:
             if not self._repeats_warm_up:
                 self.are_caches_stale = True
         if self._is_start_ordered and self.description.warm_up:  # All pages need the writes of the start.
+            self._has_started_in_request = False
             self._kill_and_discard()
         self._is_cold = False
         if has_written:

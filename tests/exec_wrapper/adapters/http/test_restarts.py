@@ -100,11 +100,20 @@ def test_a_start_that_writes_is_part_of_the_next_request(sites: Sites, replace_w
         cursor, outcome = active.cursor(), execute(active, request)
         assert execute(other, request) == outcome
         passive.apply_updates([SequencedUpdate(cursor, outcome.update)], cursor)
-    assert (blocks(active), state_parts(passive)) == (1, state_parts(active))
+    assert (blocks(active), state_parts(passive)) == (2, state_parts(active))
 
-    assert execute(passive, post("/c")).reply.endswith(b"\r\na b c")
-    assert blocks(passive) == 2
+    taken_over = execute(passive, post("/c"))
+    assert (taken_over.reply.endswith(b"\r\na b c"), taken_over) == (True, execute(active, post("/c")))
     assert STRAY_CHANGE not in dict(passive.take_notices())
+
+
+def test_the_application_stays_as_soon_as_its_start_no_longer_writes(sites: Sites) -> None:
+    adapter = started(sites, 'echo started; [ -e "$NOTES/blocks" ] || echo block > "$NOTES/blocks"')
+    execute(adapter, post("/a"))
+    execute(adapter, post("/b"))
+    count = len(starts(sites))
+    assert execute(adapter, post("/c")).reply.endswith(b"\r\na b c")
+    assert (len(starts(sites)), blocks(adapter)) == (count, 1)
 
 
 def test_a_warm_up_page_that_fails_is_reported_although_the_start_writes(sites: Sites) -> None:
