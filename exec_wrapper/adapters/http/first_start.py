@@ -66,12 +66,16 @@ def require_second_start(description: Description, service: Service) -> None:
     Raises:
         StartFailed: it exits, a warm-up page is unavailable, or it is replaceable and works in the background.
     """
+    before = _versions(description)
     try:
         service.start_application()
     except StartFailed as error:
         raise StartFailed(f"the service does not start a second time: {error}") from error
     if not description.keeps_server:
         _refuse_background_work(description, service)
+        if touched := sorted(path for path, _ in _versions(description).items() ^ before.items()):
+            text = "note: the start touches %s. If it changes that, each request restarts the server; %s"
+            _notes.warning(text, touched[0], 'write server = "kept", or list a mere log in `state_exclude`')
     deadline_s = time.monotonic() + UNAVAILABLE_S_MAX
     while failure := _first_failure(description, description.warm_up, _UNAVAILABLE):
         if time.monotonic() > deadline_s:

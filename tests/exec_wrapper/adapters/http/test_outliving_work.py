@@ -204,6 +204,12 @@ def test_the_build_refuses_a_start_that_leaves_a_timer(sites: Sites, server: str
 
 
 @pytest.mark.long
+def test_the_build_names_a_file_that_each_start_writes(sites: Sites, caplog: pytest.LogCaptureFixture) -> None:
+    offline.set_up(site(sites, START="write()"))
+    assert "/late. If it changes that, each request restarts the server" in caplog.text
+
+
+@pytest.mark.long
 def test_the_build_refuses_a_warm_up_page_that_leaves_a_timer(sites: Sites) -> None:
     page = Request(path("thread(lambda: time.sleep(9000))"))
     with pytest.raises(StartFailed, match=r'warm-up pages, .* server = "kept"'):
