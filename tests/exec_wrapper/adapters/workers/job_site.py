@@ -8,6 +8,7 @@ import uuid
 from datetime import timedelta
 
 from celery import Celery, chain
+from celery.exceptions import SoftTimeLimitExceeded
 from redis import Redis
 from rq import Queue, Retry
 
@@ -40,6 +41,20 @@ def second_try(self, text):
     return note(text)
 
 
+@app.task(rate_limit="1/h")
+def rare(text):
+    return note(text)
+
+
+@app.task(soft_time_limit=0.2)
+def slow(text):
+    try:
+        time.sleep(60)
+    except SoftTimeLimitExceeded:
+        note(text)
+        time.sleep(60 * (text == "stubborn"))
+
+
 def rq_result(job_id):
     job = Queue(connection=connection).fetch_job(job_id)
     return [job.get_status(), job.result]
@@ -58,6 +73,8 @@ ACTIONS = {
     "celery-idle": lambda text: task.apply_async([text], priority=9).id,
     "celery-expiring": lambda text: task.apply_async([text], expires=1).id,
     "celery-perishable": lambda text: task.apply_async([text], expires=500).id,
+    "celery-rare": lambda text: rare.delay(text).id,
+    "celery-slow": lambda text: slow.apply_async([text], time_limit=1 if text == "stubborn" else None).id,
     "celery-result": lambda job_id: [app.AsyncResult(job_id).state, str(app.AsyncResult(job_id).result)],
     "redis": lambda command: str(connection.execute_command(*command.split("|"))),
 }

@@ -326,6 +326,23 @@ def test_a_malformed_job_blocks_nothing(jobs: Jobs, key: str) -> None:
 
 
 @pytest.mark.long
+def test_celery_applies_the_rate_limit_of_a_task(jobs: Jobs) -> None:
+    for kind, text in (("celery-rare", "a"), ("celery-rare", "b"), ("celery-rare", "c"), ("celery", "other")):
+        jobs.enqueue(kind, text)
+    done = [jobs.drain(after_s) for after_s in (0, 3000, 6000, 3000, 600)]
+    assert done == [["a", "other"], [], ["b"], [], ["c"]]
+
+
+@pytest.mark.long
+def test_celery_applies_the_time_limits_of_a_task(jobs: Jobs) -> None:
+    for text in ("obedient", "stubborn"):
+        jobs.enqueue("celery-slow", text)
+    assert (jobs.drain(), jobs.drain(after_s=100)) == (["obedient"], [])
+    (dead,) = jobs.outbox("list")["items"]
+    assert "TimeLimitExceeded: the task has run for" in dead["error"]
+
+
+@pytest.mark.long
 def test_only_the_successful_attempt_sends_mail(jobs: Jobs) -> None:
     jobs.enqueue("rq", "mail raise")
     jobs.enqueue("celery", "mail")
