@@ -5,6 +5,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from exec_wrapper.stores.redis import hashes
 from exec_wrapper.stores.redis.protocol import Command, Connection
 from exec_wrapper.stores.redis.recorder import record
 from exec_wrapper.stores.sorting import sorted_on_disk
@@ -97,7 +98,8 @@ def _value(kind: bytes, key: bytes, value: Any) -> Iterable[Command]:
         return _string(key, (value[at : at + RECORD_BYTES] for at in range(0, len(value) or 1, RECORD_BYTES)))
     width = 1 if kind in (b"list", b"set") else 2
     elements = (value[at : at + width] for at in range(0, len(value), width))
-    return _collection(kind, key, elements if kind == b"list" else sorted(elements))
+    has_order = kind == b"list" or (kind == b"hash" and hashes.is_small(value))
+    return _collection(kind, key, elements if has_order else sorted(elements))
 
 
 def _string(key: bytes, parts: Iterable[bytes]) -> Iterator[Command]:

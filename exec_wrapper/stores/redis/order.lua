@@ -10,11 +10,23 @@ local redis = (function(real)
 
   local function fail(message) error({err = 'ERR ' .. message}) end
 
-  local function sorted(...)
-    local items = call(...)
-    table.sort(items)
+  -- Whether a set is one that the server would keep as an array of integers. Lua holds 15 digits exactly.
+  local function are_numbers(items)
+    for _, item in ipairs(items) do
+      if #items > 512 or #item > 15 or not (item == '0' or string.match(item, '^%-?[1-9]%d*$')) then return false end
+    end
+    return true
+  end
+
+  -- A small hash has the order of its insertions; see hashes.py.
+  local function sort(items, name, key)
+    if string.match(name, '^H') and call('OBJECT', 'ENCODING', key) == 'listpack' then return items end
+    local is_numeric = string.match(name, '^S') and are_numbers(items)
+    table.sort(items, is_numeric and function(one, other) return tonumber(one) < tonumber(other) end or nil)
     return items
   end
+
+  local function sorted(name, ...) return sort(call(name, ...), name, ...) end
   for _, name in ipairs({'SMEMBERS', 'SINTER', 'SUNION', 'SDIFF', 'KEYS', 'HKEYS'}) do ordered[name] = sorted end
 
   -- Puts after each item what the command `getter` returns for it.
@@ -59,7 +71,7 @@ local redis = (function(real)
       end
       cursor = step[1]
     until cursor == '0'
-    table.sort(items)
+    sort(items, name, key)
     return {'0', getter and with_values(items, getter, key) or items}
   end
   ordered.SSCAN, ordered.HSCAN, ordered.ZSCAN = scan_key, scan_key, scan_key

@@ -6,11 +6,13 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields
+from exec_wrapper.stores.redis import hashes
 from exec_wrapper.stores.redis.protocol import Command, CommandFailed, Connection, parse_command
 from exec_wrapper.stores.redis.server import CLOCK_FILE, EARLIEST_US, LOG_DIRECTORY, SERVER_SOCKET
 from exec_wrapper.stores.store import Change, StoreError
@@ -99,7 +101,10 @@ class Recorder:
         self._has_written = True
         covered = self._save(command, keys, database, time_us)
         reply = self._run(command, database, time_us, protocol, is_paused=False)
-        self._record_log(covered)
+        for number, key in self._record_log(covered):
+            for step in hashes.repacking(partial(self.ask, database=number), key):
+                self.ask(step, number)
+                self._record_log(covered)
         return reply
 
     def keys(self, command: Command) -> Command:
@@ -130,7 +135,7 @@ class Recorder:
         self._clock_us.value = time_us
 
     def ask(self, command: Command, database: int) -> Any:
-        """Run a command of the relay's own, which changes no key, and return its parsed reply."""
+        """Run a command of the relay's own, and return its parsed reply."""
         return self._run(command, database, EARLIEST_US, None, self._is_paused)
 
     def _run(self, command: Command, database: int, time_us: int, protocol: int | None, is_paused: bool) -> Any:
@@ -190,17 +195,24 @@ class Recorder:
             self._undo = None
         return covered
 
-    def _record_log(self, covered: set[tuple[int, bytes]], is_late: bool = False) -> None:
-        """Add the new part of the log to the update. A change to a key that was not saved voids the undo data."""
+    def _record_log(self, covered: set[tuple[int, bytes]], is_late: bool = False) -> list[tuple[int, bytes]]:
+        """Add the new part of the log to the update. A change to a key that was not saved voids the undo data.
+
+        Return the databases and keys that may hold a hash that has become small.
+        """
+        shrunk: set[tuple[int, bytes]] = set()
         # The removals of expired keys are sorted, because SORT finds them in the order of a set.
         for is_removal, group in groupby(self._read_log(), lambda entry: entry[1][0] == b"DEL"):
             for database, command in sorted(group) if is_removal else group:
                 self._update.append(record(database, command))
+                if command[0] in hashes.SHRINKING:
+                    shrunk.update((database, key) for key in self.keys(command))
                 if self._undo is not None:
                     keys = {(database, key) for key in self.keys(command)}
                     leaves_database = command[0] == b"MOVE" or (command[0] == b"COPY" and len(command) > 4)
                     if is_late or leaves_database or not keys or keys - covered - self._copied:
                         self._undo = None
+        return sorted(shrunk)
 
     # ── the append-only file ──
 

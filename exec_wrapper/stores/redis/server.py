@@ -3,6 +3,7 @@
 import struct
 
 from exec_wrapper.protocol.description import Description, Directory, Process, StoreSpec
+from exec_wrapper.stores.redis import hashes
 from exec_wrapper.stores.sql_servers import password_variables, reset_command
 
 NAME = "redis"
@@ -31,6 +32,8 @@ _SETTINGS = {
     "enable-debug-command": "local",
     # Trimming with ~ removes whole nodes, whose bounds would otherwise depend on a replica's history.
     "stream-node-max-entries": "1",
+    "hash-max-listpack-entries": str(hashes.FIELDS_MAX),
+    "hash-max-listpack-value": str(hashes.BYTES_MAX),
     "hz": "1",
     # That thread computes its deadlines from the server's clock, so it would spin, and the server would never be idle.
     "jemalloc-bg-thread": "no",

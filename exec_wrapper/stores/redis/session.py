@@ -22,6 +22,10 @@ SCRIPTS_MAX = 1000
 
 _REFUSAL = "%s is not available in a SPARE cell, because replicas would not agree on it; see docs/redis.md"
 _NOT_ADMITTED = "NOAUTH Authentication required."
+_NO_PASSWORD = (
+    "ERR AUTH <password> called without any password configured for the default user."  # noqa: S105 - a message
+    " Are you sure your configuration is correct?"
+)
 _DATA_CATEGORIES = frozenset(b"@string @bitmap @hyperloglog @list @set @sortedset @hash @geo @stream @keyspace".split())
 _REFUSED = (
     # These show how a value is stored.
@@ -96,7 +100,7 @@ class Session:
     def __init__(
         self, recorder: Recorder, scripts: ScriptCaches, lane: Lane, database: int = 0, password: bytes = b""
     ) -> None:
-        """All sessions share `scripts`. Without a `password`, the client needs none, and may send any."""
+        """All sessions share `scripts`. Without a `password`, the client needs none."""
         self._password, self._is_admitted = password, not password
         self._recorder, self._caches, self._lane, self._database = recorder, scripts, lane, database
         self._protocol = 2
@@ -345,7 +349,9 @@ class Session:
 
     def _on_auth(self, _: bytes, *arguments: bytes) -> bytes:
         *user, password = arguments
-        if self._password and not (user in ([], [b"default"]) and hmac.compare_digest(password, self._password)):
+        if not (user or self._password):
+            raise CommandFailed(_NO_PASSWORD)
+        if user not in ([], [b"default"]) or (self._password and not hmac.compare_digest(password, self._password)):
             raise CommandFailed("WRONGPASS invalid username-password pair or user is disabled.")
         self._is_admitted = True
         return OK

@@ -58,6 +58,8 @@ local function inverse(key, kind)
     return {{name == 'LPOP' and 'LPUSH' or 'RPUSH', key, call('LINDEX', key, name == 'LPOP' and 0 or -1)}}
   elseif kind == 'set' and (name == 'SADD' or name == 'SREM') then
     return members(1, function(member) return {call('SISMEMBER', key, member) == 1 and 'SADD' or 'SREM', key, member} end)
+  elseif kind == 'hash' and call('OBJECT', 'ENCODING', key) == 'listpack' then
+    return -- Only a copy restores the order of its fields.
   elseif kind == 'hash' and (name == 'HSET' or name == 'HMSET' or name == 'HSETNX' or name == 'HDEL'
       or name == 'HINCRBY' or name == 'HINCRBYFLOAT') then
     return members(name == 'HDEL' and 1 or 2, function(field)

@@ -63,10 +63,8 @@ def test_setup_steps_and_migrations_reach_redis(adapter: GenericAdapter) -> None
     assert output(run(adapter, "cli", "GET", "initial")) == "2"
 
 
-def test_any_password_is_accepted_for_any_database(adapter: GenericAdapter) -> None:
-    assert output(run(adapter, "cli", "--no-auth-warning", "-a", "any", "-n", "15", "EXISTS", "initial")) == "0"
-    assert output(run(adapter, "cli", "AUTH", "shop", "any")) == "OK"
-    assert "standalone" in output(run(adapter, "cli", "HELLO", "3", "AUTH", "default", "any"))
+def test_another_database_has_keys_of_its_own(adapter: GenericAdapter) -> None:
+    assert output(run(adapter, "cli", "-n", "15", "EXISTS", "initial")) == "0"
 
 
 @pytest.mark.long

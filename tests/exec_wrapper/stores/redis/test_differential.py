@@ -19,7 +19,7 @@ from exec_wrapper.stores.fields import unpack_fields
 from exec_wrapper.stores.redis.protocol import Command, Connection
 from exec_wrapper.stores.redis.server import CLOCK_FILE, EARLIEST_US, SERVER_SOCKET
 from exec_wrapper.stores.store import Change
-from tests.exec_wrapper.stores.redis.servers import NOW_US, Instance
+from tests.exec_wrapper.stores.redis.servers import NOW_US, Instance, words
 from tests.tiers import long, release
 
 pytestmark = [pytest.mark.db, pytest.mark.timeout(900)]
@@ -217,3 +217,30 @@ def test_the_undo_of_each_write_to_a_list_or_a_hash_restores_the_content(one: In
             client.exchange(commands)
             one.store.apply(one.store.capture().undo)
             assert one.content() == before, commands
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["HSET h c 1 a 2 b 3", "HDEL h a", "HSET h a 4 c 5", "HINCRBY h 0 1", "HKEYS h", "HVALS h", "HGETALL h"],
+        ["HSET h c 1 a 2", "HSCAN h 0", "EVAL return(redis.call('hkeys',KEYS[1])) 1 h"],
+        ["SADD s 10 9 -1 0 -20", "SMEMBERS s", "SSCAN s 0", "SINTER s s"],
+        ["AUTH wrong", "AUTH shop wrong", "AUTH default any"],
+    ],
+)
+def test_a_reply_is_that_of_a_plain_server(one: Instance, plain: Plain, lines: list[str]) -> None:
+    commands: list[Command] = [*map(words, lines)]
+    with one.connect() as client:
+        assert client.exchange(commands) == plain.run(NOW_US, commands)
+
+
+@pytest.mark.parametrize("shrinking", ["HDEL h long", "HSET h long 1", "EVAL redis.call('hdel','h','long') 1 h"])
+def test_a_hash_that_has_become_small_has_one_order_on_all_replicas(
+    pair: tuple[Instance, Instance], shrinking: str
+) -> None:
+    first, second = pair
+    first.run("HSET h c 1 b 2 long " + "v" * 65, "PEXPIRE h 9000", shrinking)
+    second.store.take_state(first.store.snapshot_records())
+    for instance in pair:
+        fields = instance.run("HSET h a 3", "HKEYS h")
+        assert (fields[:2], fields[-1], instance.run("PTTL h")) == ([b"b", b"c"], b"a", 9000)

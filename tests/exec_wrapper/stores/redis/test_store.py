@@ -68,9 +68,9 @@ class TestRedis(StoreContract):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_a_real_client_works(one: Instance, protocol: int) -> None:
-    with redis.Redis(one.host, db=2, password="unused", client_name="site", protocol=protocol) as client:
+    with redis.Redis(one.host, db=2, client_name="site", protocol=protocol) as client:
         assert client.hset("user", mapping={"b": 1, "a": 2}) == 2
-        assert list(client.hgetall("user").items()) == [(b"a", b"2"), (b"b", b"1")]
+        assert list(client.hgetall("user").items()) == [(b"b", b"1"), (b"a", b"2")]
         assert list(client.scan_iter(count=1)) == [b"user"]
         assert client.transaction(lambda pipe: (pipe.multi(), pipe.incr("n")), "n") == [1]
         assert client.register_script("return {KEYS[1], #ARGV}")(["k"], [1, 2]) == [b"k", 2]
