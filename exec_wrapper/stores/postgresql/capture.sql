@@ -61,14 +61,20 @@ CREATE EVENT TRIGGER spare_capture_command ON ddl_command_end EXECUTE FUNCTION s
 CREATE EVENT TRIGGER spare_capture_drop ON sql_drop EXECUTE FUNCTION spare_capture.log_command();
 
 -- The built-in generator is seeded once for each connection. gen_random_uuid() draws from the random stream of the
--- request, also on a connection that the service keeps.
+-- request, also on a connection that the service keeps. A session that has called setseed() gets the built-in one.
 DO $$ BEGIN
     IF to_regproc('random_per_connection') IS NULL THEN
         ALTER FUNCTION pg_catalog.random() RENAME TO random_per_connection;
     END IF;
+    IF to_regproc('seed_connection') IS NULL THEN
+        ALTER FUNCTION pg_catalog.setseed(double precision) RENAME TO seed_connection;
+    END IF;
 END $$;
 CREATE OR REPLACE FUNCTION pg_catalog.random() RETURNS double precision LANGUAGE sql VOLATILE
-RETURN ('x' || right(gen_random_uuid()::text, 12))::bit(48)::bigint::double precision / 281474976710656;
+RETURN CASE WHEN current_setting('spare.is_seeded', true) = 'on' THEN random_per_connection()
+    ELSE ('x' || right(gen_random_uuid()::text, 12))::bit(48)::bigint::double precision / 281474976710656 END;
+CREATE OR REPLACE FUNCTION pg_catalog.setseed(double precision) RETURNS void LANGUAGE sql VOLATILE STRICT
+BEGIN ATOMIC SELECT set_config('spare.is_seeded', 'on', false); SELECT seed_connection($1); END;
 
 -- Large objects have no triggers, so the service gets "permission denied" when it tries to create one.
 REVOKE EXECUTE ON FUNCTION lo_creat(integer), lo_create(oid), lo_from_bytea(oid, bytea) FROM PUBLIC;

@@ -74,6 +74,13 @@ def test_random_numbers_and_the_time_follow_the_request(adapter: GenericAdapter)
     assert rows[0][:10] != rows[1][:10]
 
 
+def test_an_explicit_seed_gives_the_sequence_of_a_plain_server(adapter: GenericAdapter) -> None:
+    statements, number = "SELECT RAND(5)", b"0.40613597483"
+    if adapter.service == "postgresql":
+        statements, number = "SELECT setseed(0.5); SELECT random()", b"0.985167717534"
+    assert number in run(adapter, statements).reply
+
+
 def test_libraries_in_the_database_follow_the_request(adapter: GenericAdapter) -> None:
     statement = "SELECT RAND()"
     if adapter.service == "postgresql":
