@@ -144,8 +144,11 @@ class Supervisor:
                 self._send(_WATCH, pid)
 
     def skip_to(self, time_ns: int) -> None:
-        """Move the clock with the next command. The waits that are due by then expire late."""
-        self.now_ns = max(self.now_ns, time_ns)
+        """Move the clock with the next command. The waits that are due by then expire late.
+
+        It moves to a whole microsecond. Otherwise the wall clock would show that a sleep has ended too early.
+        """
+        self.now_ns = max(self.now_ns, min(-(-time_ns // 1000) * 1000, NEVER))
 
     def run(self, on_wait: Callable[[], None], point_limit: int = NEVER) -> Report:
         """Return when everything is idle and no wait is due, or before the first point beyond the limit.
