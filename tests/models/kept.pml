@@ -9,15 +9,18 @@
  * stop, or reply wrongly while two domains on the former image have the server; that is then the only fault.
  *
  * Invariant: Every reply is the number of requests so far, less those that a power cut has lost. The timer has fired if
- * and only if it is due. Only a power cut costs a job or a connection, and the server serves again after it.
+ * and only if it is due, and the clock never leaps over it. Only a power cut costs a job or a connection, and the server
+ * serves again after it.
  * Bounds: five requests, FAULTS faults, one planned stop of the cell, and one recovery or, with ROLL, one roll-out.
  * With WORK, three requests, and also a call, a job, an exit of the daemon, a power cut, and two units of time.
+ * With TIME, three requests, three units of time, and commands, which change the stores without the server.
  * Covers: J1, J2, J3, J4, J5, J6, J7, J8, J9
  *
  * Holds (quick): FAULTS=1
  * Holds (long): FAULTS=3
  * Holds (long): FAULTS=1 WORK
  * Holds (long): FAULTS=2 ROLL
+ * Holds (long): FAULTS=1 TIME
  * Fails (quick): FAULTS=1 WITHOUT_EXECUTION -- J1: slow domains apply the updates, and too few are left for a lie
  * Fails (long): FAULTS=2 WITHOUT_HISTORY -- J1: two domains that have each missed a request agree on a wrong sum
  * Fails (long): FAULTS=1 WITHOUT_ABSTENTION -- J2: the two domains of a server that has rejoined outvote the others
@@ -25,6 +28,8 @@
  * Fails (long): FAULTS=1 WITHOUT_WAIT -- J3: a recovery retires two domains with the server, and a lie leaves one
  * Fails (long): FAULTS=0 WORK WITHOUT_CATCH_UP -- J4: the timer counts requests
  * Fails (long): FAULTS=0 WORK WITHOUT_REAL_WAIT -- J4: two short waits fire the timer early
+ * Fails (long): FAULTS=0 TIME WITHOUT_PRECEDE -- J4: the clock must leap over the timer, to the time of a command
+ * Fails (long): FAULTS=1 TIME WITHOUT_SAME_CLOCK -- J4: the timer falls due during a graceful restart
  * Fails (long): FAULTS=0 WITHOUT_HOLD -- J5: a request starts the server again just before the cell stops
  * Fails (long): FAULTS=0 WORK WITHOUT_RESET -- J6: every request is void after a power cut
  * Fails (long): FAULTS=0 WORK WITHOUT_CONTINUATION -- J7: the repeated request is counted twice
@@ -40,7 +45,7 @@
 #define N 4
 #define NOBODY N
 #define DUE 2
-#ifdef WORK
+#if defined(WORK) || defined(TIME)
 #define REQUESTS 3
 #else
 #define REQUESTS 5
@@ -53,6 +58,7 @@ bool runs, is_held, is_stopping, has_stopped, is_lost, had_power_cut;
 bool is_parked, has_called, has_job, had_job;
 bool is_bad, is_wrong, is_halted;
 byte stored, answered, faults, switched, now, clock;
+byte leap;          /* the server must not run at an earlier time */
 byte i, j, count, liar, absentee, sum;
 
 /* The liar's vote equals no other. */
@@ -120,6 +126,10 @@ inline execute(amount) {
 #endif
         fi
     }
+#ifdef WITHOUT_SAME_CLOCK
+    leap = (runs || clock == 0 -> leap : now);
+#endif
+    assert(clock >= DUE || leap <= DUE);
     runs = true;
 #ifdef WITHOUT_CATCH_UP
     clock++;
@@ -219,6 +229,16 @@ active proctype cell() {
 #endif
     }
     :: atomic { is_stopping -> assert(!runs); is_stopping = false; is_held = false; has_stopped = true }
+#ifdef TIME
+    :: atomic { now <= DUE -> now++ }
+    :: atomic {     /* A command. */
+        runs && leap < now ->
+#ifndef WITHOUT_PRECEDE
+        execute(0);
+#endif
+        leap = now
+    }
+#endif
 #ifdef WORK
     :: atomic { now < DUE -> now++ }
     :: atomic {     /* The reply waits for a timer. */

@@ -42,7 +42,7 @@ def test_a_job_waits_for_the_end_of_a_hold(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(service_requests, "BUSY_PAUSE_S", 0)
     assert order(JOB, service_requests.BUSY_ATTEMPTS_MAX - 1) == 200
-    for kind, busy_count in ((JOB, service_requests.BUSY_ATTEMPTS_MAX), (COMMAND, 1)):
+    for kind, busy_count in ((JOB, service_requests.BUSY_ATTEMPTS_MAX), (COMMAND, 5)):
         with pytest.raises(RequestRefused, match="Nothing was changed"):
             order(kind, busy_count)
 

@@ -25,7 +25,7 @@ WALK_US_MAX = 10 * SECOND_US
 LAG_US = SECOND_US // 2
 """A leap ends this far before the agreed time, so it passes no deadline unless its run is later than that (Z3)."""
 CATCH_UP_US_MAX = 120 * SECOND_US
-"""How far back the clock of a new cron begins, at most."""
+"""How far back the clock of a new cron begins, and how far that of a kept server walks, at most."""
 WAIT_MS_MIN, WAIT_MS_MAX = 250, 1000
 POINTS_FIRST, POINTS_MAX = 256, 4096
 _CRON_DELAY_US = 5 * SECOND_US // 2
@@ -150,9 +150,9 @@ def alarm_of(name: str, life: Life) -> str:
     return f"daemon {name}: {life.failure}" if is_alarming else ""
 
 
-def first_time_us(life: Life, now_us: int, is_cron: bool) -> int:
+def first_time_us(life: Life, now_us: int, catches_up: bool) -> int:
     """Return where the clock of a new life begins. cron only notes the time at its start, and then catches up (Z9)."""
-    return min(max(life.reached_us, now_us - CATCH_UP_US_MAX), now_us) if is_cron and life.reached_us else now_us
+    return min(max(life.reached_us, now_us - CATCH_UP_US_MAX), now_us) if catches_up and life.reached_us else now_us
 
 
 def last_time_us(life: Life, now_us: int) -> int:

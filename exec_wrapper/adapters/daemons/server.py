@@ -39,9 +39,11 @@ from exec_wrapper.service_adapter import RequestContext
 _logger = logging.getLogger(__name__)
 
 Wish = http.HttpRequest | str
-"""A request for the server, the argument of the job `SERVER`, `RESTART_JOB`, or `ANSWER`."""
+"""A request for the server, the argument of the job `SERVER`, `RESTART_JOB`, `ANSWER` or `PRECEDE`."""
 ANSWER = "answer"
 """The wish of a gateway that brings the answer to a call."""
+PRECEDE = "precede"
+"""Like `RUN`, but as the first part of a command or a job, so that the clock has reached the time of its changes."""
 _STOPS = (RESTART, RESTART_JOB)
 _TICKS = (RUN, RESUME)
 _DONE, _HAS_MORE, _HAS_FAILED = (
@@ -69,6 +71,10 @@ class KeptServer:
         """When it has work to do, even if nothing else happens."""
         self._served_us = 0
         """Its time at its last reply."""
+        self._leap_us = 0
+        """Shortly before the last command or job, whose changes it must not see at an earlier time (J4)."""
+        self._lag_us = 0
+        """How far its clock stays behind while a call is open, because it has made that call while catching up."""
         self._has_listened = False
         self._pages: list[Request] = []
         """Those that its start has yet to request."""
@@ -92,6 +98,17 @@ class KeptServer:
     def _lacks_server(self) -> bool:
         history = self._daemons.life(SERVER).history
         return bool(history) and self._daemons.own_history(SERVER) != history
+
+    def must_precede(self, now_us: int) -> bool:
+        """Note a command or a job at this time, and return whether the wish `PRECEDE` must be carried out first."""
+        life = self._daemons.life(SERVER)
+        if not life.history or OUTSIDE_DOMAIN_VARIABLE in os.environ:
+            return False
+        is_busy = not self._lacks_server() and self._daemons.kept(SERVER).cut_us is not None
+        if is_busy or self._ledger.is_held or now_us - life.reached_us <= 2 * rules.LAG_US:
+            self._leap_us = now_us - rules.LAG_US
+            return False
+        return True
 
     def decide(self, wish: Wish, execution: Execution) -> Verdict | None:
         """Return the verdict, unless the server has to `run`."""
@@ -133,18 +150,17 @@ class KeptServer:
         if is_new:
             life = self._begin(life, context)
         server = self._daemons.kept(SERVER)
-        walks = is_new or rules.may_walk(server.time_us, now_us, self._daemons.has_missed_change(SERVER))
         server.follow_clock(now_us)
         server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
         server.sequence = context.sequence
         starts_daemons = self._has_listened and wish in _TICKS and bool(self._companions.startable())
         is_guarded, is_restart = self._has_listened and not starts_daemons, not self._has_listened or wish in _STOPS
         with self._stepping(server, execution, is_guarded, is_restart) as steps:
-            has_answer = self._pass_answer(server, execution)
-            leap_us = now_us if has_answer else 0 if walks else now_us - rules.LAG_US
             if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
                 self._companions.start()
-            ending = steps.finish() if starts_daemons else steps.catch_up(leap_us, now_us)
+                has_answer, ending = self._pass_answer(server, execution), steps.finish()
+            else:
+                has_answer, ending = self._catch_up(wish, steps, execution)
             reply, ending = self._carry_out(wish, steps, ending, body_bytes_max)
             while server.calls and not ending.has_exited and not self._keeper.fits_call(server.calls[0].call):
                 server.refuse_calls("the call is too large to be stored")
@@ -173,7 +189,8 @@ class KeptServer:
         if self._lost.in_background and not self._ledger.refuses_writes:
             verdict.writes[losses.REFUSING] = b"1"
         is_unchanged = not (is_new or ending.has_exited or has_answer) and life == rules.recovered(life, now_us)
-        if wish in _TICKS and is_unchanged and not (verdict.writes or self._upkeep.state.read_early()):
+        if wish in (*_TICKS, PRECEDE) and is_unchanged and not (verdict.writes or self._upkeep.state.read_early()):
+            server.sequence -= wish == PRECEDE  # It sees nothing of the request that follows, which may be undone.
             return verdict._replace(keeps_changes=False)  # J4
         server.history = new_id(context, 0)
         life = rules.recovered(life, now_us)._replace(history=server.history, reached_us=now_us)
@@ -189,11 +206,26 @@ class KeptServer:
         self._pages, self._warm_up_failure = [*description.warm_up] or [Request("/")] * bool(description.container), ""
         self._retries = dict(_CONTAINER_RETRIES if description.container else _RETRIES)
         server = self._daemons.start(SERVER, life, context)
-        server.time_us = max(server.time_us, life.reached_us)
+        if not life.not_before_us:  # A graceful restart takes no time on its clock, so schedulers skip nothing.
+            server.time_us = rules.first_time_us(life, context.timestamp_us, catches_up=True)
+        server.time_us, self._leap_us, self._lag_us = max(server.time_us, life.reached_us), 0, 0
         self._companions = Companions(description.daemons, self._daemons, server)
         if life.is_cron:
             self._companions.start()
         return rules.begun(life, context.timestamp_us)
+
+    def _catch_up(self, wish: Wish, steps: Steps, execution: Execution) -> tuple[bool, Ending]:
+        """Fire the timers that are due, and pass on an answer at its time. Return whether there was one (J4)."""
+        server, now_us = self._daemons.kept(SERVER), execution.ordered.timestamp_us
+        may_lag = wish in (*_TICKS, ANSWER) and self._request is None
+        leap_us = max(min(self._leap_us, now_us), now_us - rules.CATCH_UP_US_MAX)
+        self._leap_us = 0
+        ending = steps.catch_up(leap_us, now_us - self._lag_us * may_lag) if server.calls else None
+        has_answer = self._pass_answer(server, execution)
+        if ending is None or has_answer:
+            ending = steps.catch_up(leap_us, now_us, stops_at_call=may_lag)
+            self._lag_us = max(now_us - rules.LAG_US - server.time_us, 0)
+        return has_answer, ending
 
     def _pass_answer(self, server: KeptDaemon, execution: Execution) -> bool:
         """Answer the parked call, if this run brings its answer or the ledger has given it up."""
@@ -201,7 +233,7 @@ class KeptServer:
         if is_abandoned:
             self.close_client()
             self._parked = ""
-        if is_abandoned or execution.resume:
+        if (is_abandoned or execution.resume) and server.has_parked_call:
             server.answer_first_call(execution.take_answer() or m.NO_ANSWER)
         return is_abandoned or execution.resume is not None
 

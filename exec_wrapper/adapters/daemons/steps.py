@@ -3,11 +3,14 @@
 import time
 from collections.abc import Callable
 
+from exec_wrapper.adapters.daemons import rules
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.errors import RequestTimeout
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 
 _DRAIN_US, _DRAIN_STEP_US = 5_000_000, 250_000
+_BUDGETS_MAX = 8
+"""How many budgets of points the timers may use in one walk."""
 
 
 class Suspended(Exception):
@@ -46,12 +49,20 @@ class Steps:
         time.sleep(length_us / 1e6)
         self._deadline_s += length_us / 1e6
 
-    def catch_up(self, leap_us: int, now_us: int) -> Ending:
-        """Fire the timers that are due. Even if that ends early, a request must see the agreed time."""
-        ending = self._run(leap_us, now_us)
-        if not ending.has_exited and self._server.time_us < now_us:
-            self._server.leap(now_us)
-        return ending
+    def catch_up(self, leap_us: int, now_us: int, stops_at_call: bool = False) -> Ending:
+        """Walk from `leap_us` to `now_us`, and fire each timer at its time. Only a server that stays busy leaps."""
+        server, budgets = self._server, _BUDGETS_MAX
+        stops_at_call &= not server.calls
+        while True:
+            began_us = max(leap_us, server.time_us)
+            ending = self._run(leap_us, now_us)
+            if ending.has_exited or server.time_us >= now_us or (stops_at_call and server.calls):
+                return ending
+            if not ending.is_cut:  # It has an open call.
+                leap_us = min(server.time_us + max(ending.due_us, 1), now_us)
+            elif not (budgets := budgets - 1) or server.time_us - began_us < rules.LAG_US:
+                server.leap(now_us)
+                return ending
 
     def work(self) -> bool:
         """Let it run for a while without moving its clock, and return whether it is then idle."""

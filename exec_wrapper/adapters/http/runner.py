@@ -23,17 +23,18 @@ from typing import cast
 from exec_wrapper.adapters.daemons import lost_writes
 from exec_wrapper.adapters.daemons.rules import Step
 from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
-from exec_wrapper.adapters.daemons.server import ANSWER, KeptServer, Wish
+from exec_wrapper.adapters.daemons.server import ANSWER, PRECEDE, KeptServer, Wish
 from exec_wrapper.adapters.errors import Parked, RequestFailed, RequestTimeout, WorkerCrashed
 from exec_wrapper.adapters.http.outage import Outage
 from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside.execution import Execution, Request
 from exec_wrapper.adapters.outside.keeper import Keeper
-from exec_wrapper.adapters.outside.ledger import Verdict
+from exec_wrapper.adapters.outside.ledger import BUSY, Verdict
 from exec_wrapper.adapters.workers.workers import Workers, operate_dead_jobs
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OUTSIDE_STORE
 from exec_wrapper.protocol.operator_requests import (
     EXIT_STATUS_HEADER,
@@ -65,6 +66,7 @@ _logger = logging.getLogger(__name__)
 
 Work = Callable[[RequestContext], http.HttpReply]
 _RESTART = OperatorRequest(JOB, RESTART_JOB).encode()
+_PRECEDE = OperatorRequest(JOB, SERVER, [PRECEDE]).encode()
 _FAILURE = re.compile(rb"HTTP/1.1 (?:([45]\d\d [ -~]{0,40})|(?:.+\r\n)+(%s: [1-9]\d*))" % EXIT_STATUS_HEADER)
 _GROUP_REPLY_BYTES = 256 * 1024
 """A group ends early once its replies have this size."""
@@ -249,14 +251,19 @@ class Runner:
     def _sending(self, request: http.HttpRequest) -> Work:
         return lambda context: self._service.request(request, context, self.result_bytes_max)
 
-    def _perform(self, execution: Execution, payload: bytes) -> tuple[http.HttpReply, bytes]:
-        """Return the reply and the update of a request."""
+    def _perform(self, execution: Execution, payload: bytes) -> tuple[http.HttpReply, bytes] | None:
+        """Return the reply and the update of a request, or None if this replica has lost the kept server."""
         work, context = self._plan(execution.request), execution.ordered
         if payload == _RESTART:
             self._upkeep.prepare_service()
             return self._carry_out(self._daemons.prepare_restart(context.timestamp_us), context)
         if isinstance(work, http.HttpReply):
             return self._carry_out(self._ledger.fail(execution, work), context)
+        if self._server and self._server.must_precede(context.timestamp_us):
+            own = context._replace(seed=hashlib.sha256(_PRECEDE + context.seed).digest())
+            result = self._perform_wish(self._server, PRECEDE, cast(Execution, self._ledger.begin(_PRECEDE, own)))
+            if result is None or result[1]:  # An undo of the work must not cost the server's writes and its memory.
+                return result and (m.Status(m.BUSY).reply(BUSY), result[1])
         self._upkeep.prepare_service()
         reply, update = self._attempt(execution, partial(self._run, work, execution))
         self._service.resume_application()

@@ -50,6 +50,8 @@ BUSY_PAUSE_S, BUSY_ATTEMPTS_MAX = 1.0, 90
 
 See docs/internals/rules.md, G3.
 """
+_FIRST_PAUSE_S, _COMMAND_ATTEMPTS_MAX = 0.05, 5
+"""A command or a job is also refused for a moment if a kept server's timers had to write first (J4)."""
 _FAILURES: Mapping[Outcome, str] = {
     Outcome.UNAVAILABLE: "it was not executed: the cell cannot accept requests now",
     Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",
@@ -261,7 +263,8 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
         RequestRefused: there is no reply, or the adapter returned an error instead of the service's reply.
     """
     what = f"{request.kind} {request.name!r} returned no result"
-    for attempts_left in reversed(range(BUSY_ATTEMPTS_MAX if request.kind == JOB else 1)):
+    pause_s = _FIRST_PAUSE_S
+    for attempts_left in reversed(range(BUSY_ATTEMPTS_MAX if request.kind == JOB else _COMMAND_ATTEMPTS_MAX)):
         outcome, reply = await submit(port, request)
         if outcome is not Outcome.ANSWERED:
             raise RequestRefused(
@@ -272,7 +275,8 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
         error = header_value(lines, ERROR_HEADER.lower())
         if error != b"busy" or not attempts_left:
             break
-        await asyncio.sleep(BUSY_PAUSE_S)
+        await asyncio.sleep(min(pause_s, BUSY_PAUSE_S))
+        pause_s *= 2
     if error is not None:
         raise RequestRefused("failed", f"{what}: {body.decode(errors='replace').strip()}")
     return ServiceReply(int(status_line.split()[1]), int(header_value(lines, EXIT_STATUS_HEADER.lower()) or 0), body)

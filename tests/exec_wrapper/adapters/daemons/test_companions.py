@@ -48,6 +48,12 @@ def test_a_restart_waits_for_the_job_in_hand_while_clients_are_served(cell: Daem
     assert (cell.rows(), cell.rows("lives"), crashes(cell)) == (["a", "b", "c"], ["start", "stop", "start"], [])
 
 
+@pytest.mark.long
+def test_a_key_of_redis_expires_while_the_server_waits(cell: DaemonCell) -> None:
+    begin(cell, "redis", TAKES_FIRST="1")
+    assert cell.ask("[db().set('a', 1, px=100), db().exists('a'), time.sleep(0.2) or db().exists('a')]") == [True, 1, 0]
+
+
 def test_a_daemon_that_keeps_exiting_costs_the_server_no_memory(cell: DaemonCell) -> None:
     begin(cell, command=["sh", "-c", 'echo $$ >> "$DATA/starts"; (sleep 2; echo late >> "$DATA/starts") & exit 3'])
     pass_time(cell, 10)
