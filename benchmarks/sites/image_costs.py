@@ -71,7 +71,7 @@ def _in_container(site: Site, image: Image, catalog: Catalog) -> Image:
             name="django-container",
             container=container,
             gunicorn=None,
-            postgresql=Database("django", user="django", host="db"),
+            postgresql=Database("django", user="django", trust=True, host="db"),
             environment={**service.environment, "PGHOST": "db", "PGUSER": "django"},
             packages=[],
             step=[structs.replace(step, user=step.user or "root") for step in steps],

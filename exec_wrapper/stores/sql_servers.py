@@ -8,8 +8,8 @@ The servers listen on a Unix socket. `root` administers them; `user` owns the da
 brings them TCP connections (preload/database_port.c), on which `user` logs in. That user is never an administrator,
 whatever its name, because an administrator could write outside the store.
 
-With a `password_file`, every login of `user` needs that password; without one, the servers check none. The password
-belongs to the template and not to the state, so SQL cannot change it.
+With a `password_file`, every login of `user` needs that password. Without one, MariaDB accepts only an empty password,
+and PostgreSQL asks for none. The password belongs to the template and not to the state, so SQL cannot change it.
 """
 
 import os
@@ -201,7 +201,7 @@ def mariadb_server(
     for name in names:
         account = f"'{name}'@localhost"
         statements += [
-            f"CREATE OR REPLACE USER {account} IDENTIFIED VIA unix_socket OR mysql_native_password USING '';",
+            f"CREATE OR REPLACE USER {account} IDENTIFIED BY '';",
             f"GRANT ALL ON `{only_this}`.* TO {account};",
             f"REVOKE EVENT ON `{only_this}`.* FROM {account};",
         ]
@@ -228,7 +228,7 @@ def mariadb_server(
         name="mariadb",
         command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options, *_MARIADB_KEEPS_PASSWORDS],
         user="mysql",
-        environment={_PORT_VARIABLE: str(port), "SPARE_SHIM_ACCOUNT": user} if port else {},
+        environment={_PORT_VARIABLE: str(port)} if port else {},
         secret_environment=password_variables(password_file),
         directories=[Directory(directory, "mysql", 0o700), Directory(socket_directory, "mysql")],
         prepare_command=reset_command(directory, initialize),

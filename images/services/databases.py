@@ -19,7 +19,6 @@ _CLIENTS: Final = {
 }
 _CLIENT_ARRAYS: Final = {"mariadb": "mysql", "postgresql": "psql"}
 """Scripts for the official images run `"${psql[@]}"`. Without the array, that would succeed and do nothing."""
-_ANY_PASSWORD: Final = "unchecked"  # noqa: S105 - for scripts that pass one on
 _PASSWORD_VARIABLES: Final = {
     "mariadb": ("MYSQL_PWD", "MYSQL_PASSWORD", "MYSQL_ROOT_PASSWORD", "MARIADB_PASSWORD", "MARIADB_ROOT_PASSWORD"),
     "postgresql": ("PGPASSWORD", "POSTGRES_PASSWORD"),
@@ -81,9 +80,9 @@ def script_variables(kind: str, database: Database) -> dict[str, str]:
     user, name, port = database.user or SERVICE_USER, database.database, str(tcp_port(kind, database))
     if kind == "postgresql":
         variables = {"PGHOST": ADDRESS, "PGPORT": port, "PGUSER": user, "PGDATABASE": name}
-        variables |= {"POSTGRES_USER": user, "POSTGRES_DB": name, "POSTGRES_PASSWORD": _ANY_PASSWORD}
+        variables |= {"POSTGRES_USER": user, "POSTGRES_DB": name, "POSTGRES_PASSWORD": ""}
     else:
-        values = {"USER": user, "DATABASE": name, "PASSWORD": _ANY_PASSWORD, "ROOT_PASSWORD": _ANY_PASSWORD}
+        values = {"USER": user, "DATABASE": name, "PASSWORD": "", "ROOT_PASSWORD": ""}
         variables = {f"{product}_{key}": value for product in ("MYSQL", "MARIADB") for key, value in values.items()}
         variables |= {"MYSQL_HOST": ADDRESS, "MYSQL_TCP_PORT": port}
     return {**variables, "PATH": "/usr/local/bin:/usr/bin:/bin"}

@@ -261,7 +261,9 @@ class Database(Struct, frozen=True):
     user: SqlName | None = None
     """The owner of the database. If None, it is `SERVICE_USER`."""
     password: Identifier | None = None
-    """The file in `secrets/` with the password of `user`. If None, the server checks no password."""
+    """The file in `secrets/` with the password of `user`. If None, that user has no password."""
+    trust: bool = False
+    """PostgreSQL only: declares that the original server admits `user` with any password, also over TCP."""
     host: HostName | None = None
     """A name under which the application reaches the server."""
     port: Port | None = None

@@ -518,13 +518,20 @@ def check_java(service: ServiceDescription, report: Report) -> None:
 def check_database_access(service: ServiceDescription, directory: Path, report: Report) -> None:
     """Report what is wrong with `user`, `password`, `host`, `port` and `init`. `directory` has the description."""
     if service.served_database:
-        for key in ("user", "password", "host", "port", "init"):
+        for key in ("user", "password", "trust", "host", "port", "init"):
             if getattr(service.postgresql, key):
                 report.error(("postgresql", key), "does not apply with serve = true", "remove it")
         return
     _check_hosts(service, report)
     _check_ports(service, report)
     for kind, database in sql_databases(service).items():
+        if database.trust and (kind == "mariadb" or database.password):
+            report.error((kind, "trust"), "applies only to [postgresql] without `password`", "remove it")
+        has_port = tcp_port(kind, database, service.container is not None)
+        if kind == "postgresql" and has_port and not (database.password or database.trust):
+            hint = 'write password = "db_password", and put the password into secrets/db_password'
+            hint += "; or write trust = true if the original server checks none"
+            report.error((kind,), "has no `password`, so it would admit a login with any password", hint)
         for index, script in enumerate(database.init):
             if not script.endswith(SCRIPT_SUFFIXES):
                 report.error((kind, "init", index), f"{script} is not a script", "name a .sql, .sql.gz or .sh file")

@@ -31,6 +31,7 @@ migrate = [["python3", "site_code.py", "command"]]
 database = "shop"
 user = "shop"
 host = "db"
+trust = true
 """
 ENTRY = """#!/bin/sh -e
 date >>/data/start.log

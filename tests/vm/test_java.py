@@ -31,6 +31,7 @@ image = "docker-archive:tomcat.tar"
 database = "site"
 user = "site"
 host = "db"
+trust = true
 """
 # Tomcat has its stock configuration. The script replaces the variable that loads the agent, and changes the user.
 ENTRY = f"""#!/bin/sh -e

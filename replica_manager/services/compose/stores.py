@@ -159,13 +159,19 @@ class _Server:
         elif self._kind == "mariadb" and user == first_user:
             password = self._variable("MARIADB_PASSWORD", "MYSQL_PASSWORD")
         elif self._kind == "postgresql" and self._variable("POSTGRES_HOST_AUTH_METHOD") == "trust":
+            self._section["trust"] = True
             return
         elif user == first_user:
             password = self._variable("POSTGRES_PASSWORD", "POSTGRESQL_PASSWORD")
         used = (value for what, value, _ in logins if what == "password" and value and user != first_user)
         self._set_password(password or next(used, ""))
-        if "password" not in self._section:
-            self._warn("environment", f"no password of {user} is known, so any is accepted; set `password`")
+        if "password" not in self._section and self._kind == "postgresql":
+            file = f"{self._kind}_login"
+            self._section["password"] = file
+            self._draft.description["secrets"] = [file]
+            self._warn("environment", f"no password of {user} is known, so logins fail; write it into secrets/{file}")
+        elif "password" not in self._section:
+            self._warn("environment", f"no password of {user} is known, so a login with one fails; set `password`")
 
     def _set_password(self, password: str) -> None:
         if password:
@@ -242,7 +248,7 @@ class _Server:
             else:
                 self._add_setting(key, value)
         if "password" not in self._section and "requirepass" in " ".join(command_of(self._service)):
-            self._warn("command", "its password is not known, so any is accepted; set `password` under [redis]")
+            self._warn("command", "its password is not known; set `password` under [redis]")
         if dropped:
             self._draft.notes.add(
                 "dropped", self._name, f"command: {', '.join(dropped)}", "the cell configures its server"

@@ -20,7 +20,7 @@ def add(cursor, text):
 
 
 def application(environment, start_response):
-    with pymysql.connect(host="db", user="root", password="any", database="notes", autocommit=True) as connection:
+    with pymysql.connect(host="db", user="root", database="notes", autocommit=True) as connection:
         cursor = connection.cursor()
         if environment["REQUEST_METHOD"] == "POST":
             add(cursor, environment["QUERY_STRING"])

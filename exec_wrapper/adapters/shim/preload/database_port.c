@@ -6,14 +6,12 @@
  */
 
 #define DESCRIPTORS_MAX 65536
-#define NO_USER ((uid_t)-1)
 #define TLS_REQUEST_BYTES 8     /* of PostgreSQL; the header of a MariaDB packet is shorter still */
 #define MARIADB_LOGIN_USER_AT 32
 #define ROOT_STAND_IN "Root"
 
 static struct { int both, local, tcp; } database_listeners = {-1, -1, -1};
 static bool awaits_login[DESCRIPTORS_MAX];
-static __thread bool logs_in_as_root;
 
 static void close_database_listeners(void) {
     if (database_listeners.both >= 0) close(database_listeners.local), close(database_listeners.tcp);
@@ -66,14 +64,6 @@ static void rewrite_login(int fd, char *message, ssize_t size) {
     char *user = message + MARIADB_LOGIN_USER_AT;
     if (EXPORTED("PostmasterMain"))
         user = (user = memmem(message, size, parameter, sizeof parameter)) ? user + sizeof "user" : NULL;
-    logs_in_as_root = user && user + sizeof name <= message + size && !memcmp(user, name, sizeof name);
-    if (logs_in_as_root) memcpy(user, ROOT_STAND_IN, sizeof name);
-}
-
-/* MariaDB's `unix_socket` ignores the password, and compares the account with the name of the peer's user id. */
-int getpwuid_r(uid_t id, struct passwd *entry, char *buffer, size_t size, struct passwd **found) {
-    char *account = id == NO_USER && is_database ? getenv("SPARE_SHIM_ACCOUNT") : NULL;
-    if (!account) return REAL(getpwuid_r)(id, entry, buffer, size, found);
-    *entry = (struct passwd){logs_in_as_root ? ROOT_STAND_IN : account, "", id, id, "", "", ""};
-    return *found = entry, 0;
+    if (user && user + sizeof name <= message + size && !memcmp(user, name, sizeof name))
+        memcpy(user, ROOT_STAND_IN, sizeof name);
 }

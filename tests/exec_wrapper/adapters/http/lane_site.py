@@ -46,7 +46,7 @@ def sql_at(kind: str, login: dict[str, Any], *statements: str) -> Any:
     else:
         import pymysql
 
-        connection = pymysql.connect(**login, password="any", autocommit=True)
+        connection = pymysql.connect(**login, autocommit=True)
     with closing(connection):
         return sql(*statements, connection=connection)
 

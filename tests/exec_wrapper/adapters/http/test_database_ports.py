@@ -1,4 +1,4 @@
-"""A service reaches its database over TCP, with any password, and gains no rights by the name that it uses."""
+"""A service reaches its database over TCP, without a password, and gains no rights by the name that it uses."""
 
 import gzip
 import subprocess
@@ -89,6 +89,11 @@ def test_no_account_at_the_port_can_write_outside_the_store(server):
             assert "denied" in server.answer(statement, database=database)
 
 
+def test_mariadb_refuses_a_password_that_the_account_does_not_have(server):
+    for user in (server.user, "root") if server.kind == "mariadb" else ():
+        assert "Access denied" in server.answer("SELECT 1", user=user, password="wrong")
+
+
 def test_a_migration_survives_a_rebuild(server):
     adapter, statement = server.site.adapter, "CREATE VIEW shown AS SELECT 1 AS one"
     if server.kind == "postgresql":
@@ -103,7 +108,7 @@ def test_a_migration_survives_a_rebuild(server):
 
 @pytest.mark.needs("busybox")
 def test_the_probes_of_entry_points_succeed_for_any_user_id(server):
-    own = {"postgresql": "pg_isready -h $0 -p $1 -U any", "mariadb": "mysqladmin status -h $0 -P $1 -uroot -pany"}
+    own = {"postgresql": "pg_isready -h $0 -p $1 -U any", "mariadb": "mysqladmin status -h $0 -P $1 -uroot"}
     for probe in ("busybox nc $0 $1 </dev/null", ": >/dev/tcp/$0/$1", own[server.kind]):
         subprocess.run(["bash", "-c", probe, HOSTS[0], str(server.port)], user=4711, cwd="/", check=True)
 
@@ -111,7 +116,7 @@ def test_the_probes_of_entry_points_succeed_for_any_user_id(server):
 def test_first_start_scripts_run_as_the_owner(server, capfd):
     client = {
         "postgresql": 'psql -v ON_ERROR_STOP=1 --username "$POSTGRES_USER" --dbname "$POSTGRES_DB"',
-        "mariadb": 'mysql -uroot -p"$MYSQL_ROOT_PASSWORD" "$MYSQL_DATABASE"',
+        "mariadb": 'mysql -uroot --password="$MYSQL_ROOT_PASSWORD" "$MYSQL_DATABASE"',
     }[server.kind]
     scripts = {
         "a b.sql": b"CREATE TABLE seeds (name text);",

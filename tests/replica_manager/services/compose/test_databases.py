@@ -35,6 +35,13 @@ def test_the_time_zone_is_that_of_the_command_or_else_of_the_environment(command
     assert converted("postgres:15", "Asia/Tokyo", command=command)[0] == {"timezone": zone}
 
 
+@pytest.mark.parametrize(("method", "key"), [("trust", "trust"), ("", "password")])
+def test_postgresql_admits_any_password_only_if_the_original_does(method: str, key: str) -> None:
+    server = {"image": "postgres:15", "environment": {"POSTGRES_HOST_AUTH_METHOD": method}}
+    description, _ = convert({"web": {"image": "127.0.0.1:9/shop", "ports": [80]}, "db": server})
+    assert description["postgresql"].keys() & {"trust", "password"} == {key}
+
+
 @pytest.mark.parametrize("keys", [{"zone": "CST-8"}, {"volumes": ["/etc/localtime:/etc/localtime:ro"]}])
 def test_a_time_zone_without_a_name_is_reported(keys: dict[str, Any]) -> None:
     settings, report = converted("mariadb:10", **keys)

@@ -153,7 +153,7 @@ def test_a_container_gets_the_volumes_that_its_image_does_not_declare(tmp_path: 
         ExposedPorts={"8000/tcp": {}},
         Volumes={"/data": {}},
     )
-    container = '[container]\nimage = "docker-archive:app.tar"\n[postgresql]\ndatabase = "app"\n'
+    container = '[container]\nimage = "docker-archive:app.tar"\n[postgresql]\ndatabase = "app"\ntrust = true\n'
     written_site(tmp_path, f'name = "boxed"\nserver = "replaceable"\n{container}')
     requests = "POST /login, GET /account, POST /insert, POST /insert, POST /upload, GET /project, GET /, GET /project"
     requests = "GET /project, POST /note, " + requests
