@@ -113,12 +113,16 @@ class KeptDaemon:
         """Return the ids of all its processes."""
         return [pid for group in self._groups for pid in process_table.tagged(group.tag)]
 
-    def deleted_files(self) -> set[str]:
-        """Return the links in /proc to the stores' files that are gone, but that it has open or mapped for writing."""
-        stores = selections(self._upkeep.description)
+    def deleted_paths(self) -> dict[str, str]:
+        """Return the files that are gone, but that it has open or mapped for writing, by their links in /proc."""
         found = ({**process_table.open_paths(pid), **mapped_paths(pid)} for pid in self.process_ids())
         gone = ((link, path) for paths in found for link, path in paths.items() if path.endswith(" (deleted)"))
-        return {link for link, path in gone if any(store.holds(path.removesuffix(" (deleted)")) for store in stores)}
+        return {link: path.removesuffix(" (deleted)") for link, path in gone}
+
+    def deleted_files(self) -> set[str]:
+        """Return the links of those that were in the stores."""
+        stores = selections(self._upkeep.description)
+        return {link for link, path in self.deleted_paths().items() if any(store.holds(path) for store in stores)}
 
     def kill(self) -> None:
         """End all its processes."""

@@ -40,7 +40,6 @@ class LostWrites:
         error, removed = self._files.take_error()
         if isinstance(error, UnreplicatedWrite):
             self._notify(Notice(UNREPLICATED_FILE, error.path))
-        endings = tuple(path + " (deleted)" for path in removed)
-        if endings and any(path.endswith(endings) for path in self._server.open_paths()):
+        if removed and any(path.endswith(tuple(removed)) for path in self._server.deleted_paths().values()):
             self.of_open_file = str(error)
         return error
