@@ -231,6 +231,8 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
 
     One with `[container]` must have been resolved; see `images.containers.configuration`.
     """
+    if service.is_kept:
+        service = structs.replace(service, reads=[])
     if (container := service.container) is None:
         return _describe(service, gateway_keys)
     return in_container(_describe(with_container_defaults(service, container), gateway_keys), service, container)

@@ -134,7 +134,6 @@ def _check_wrapped(service: ServiceDescription, path: Path, report: Report) -> N
     _check_redis(service, report)
     _check_workers(service, report)
     _check_daemons(service, report)
-    _check_kept(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_database_access(service, path.parent, report)
@@ -411,15 +410,12 @@ def _check_daemons(service: ServiceDescription, report: Report) -> None:
         check_signal(daemon.stop_signal, (*path, "stop_signal"), report)
 
 
-def _check_kept(service: ServiceDescription, report: Report) -> None:
-    if service.is_kept and service.reads and not (service.node or service.java or service.apache):
-        hint = 'remove it, or write server = "replaceable" if the server may be killed between any two requests'
-        message = 'cannot be combined with server = "kept", the default for most servers'
-        report.error(("reads",), message, hint, uses=(("server",),))
-
-
 def _check_reads(service: ServiceDescription, report: Report) -> None:
     if not service.reads:
+        return
+    if service.is_kept:
+        hint = 'remove it, or write server = "replaceable" if the server may be killed between any two requests'
+        report.warning(("reads",), "has no effect on a kept server", hint)
         return
     if len(read_prefixes(service)) > READ_PREFIXES_MAX:
         message = f"has more than {READ_PREFIXES_MAX // 2} prefixes; one with a method counts half"

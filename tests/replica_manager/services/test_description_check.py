@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from images.services.compiler import compile_description
 from images.services.schema import TEMPLATES, ServiceDescription, template_names
 from replica_manager.config.decode import section_type
 from replica_manager.config.findings import ConfigError
@@ -36,7 +37,6 @@ REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-descript
         (SECRETS + SERVED.replace("true", "false"), 5, "write serve = true"),
         (SECRETS + SERVED.replace("true", '"yes"'), 5, "true"),
         (SECRETS + SERVED.replace('"a"', '"postgres"'), 4, "postgres"),
-        (TOP + 'server = "kept"\nreads = ["/"]\n' + PHP, 4, 'cannot be combined with server = "kept"'),
         (TOP + "[php]\n", 3, "`root` is missing"),
         (TOP + PHP + "packages = []", 5, "it belongs at the top of the file"),
         (TOP + 'pakages = ["a2"]\n' + PHP, 3, "did you mean `packages`?"),
@@ -66,7 +66,7 @@ REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-descript
         (TOP + PHP + '[step]\nname = "a"\nrun = "b"', 5, "double brackets"),
         (TOP + PHP + '[[command]]\nname = "a"\ncommand = "ls"', 7, 'write ["ls"]'),
         (TOP + 'reads = ["get /"]\n' + PHP, 3, "the form /path"),
-        (READS + NODE, 3, "cannot be combined with [node]"),
+        (DECLARED + NODE, 3, "cannot be combined with [node]"),
         (TOP + NODE + 'lock = "missing.json"', 6, "cannot be read"),
         (TOP + NODE + 'lock = "service.toml"', 6, "not a lock file of npm"),
         (TOP + PHP + '[replies]\nframing = ["svn"]', 6, "git"),
@@ -78,10 +78,7 @@ REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-descript
         (TOP + f"reads = {[f'/{number}' for number in range(33)]}\n" + PHP, 3, "more than 32 prefixes"),
         (DECLARED + PHP + PROCESS + 'ready = "127.0.0.1:80"', 10, "its own copy of the socket"),
         (DECLARED + PHP + PROCESS + 'ready = "/run/a.sock"', 10, "its own copy of the socket"),
-        (READS + PHP + DAEMON, 3, 'write server = "replaceable"'),
-        (READS + '[gunicorn]\napp = "a"\ndirectory = "/srv"', 3, 'write server = "replaceable"'),
         (DECLARED + '[http]\nsocket = "127.0.0.1:80"\n' + PROCESS + 'ready = "/run/a/a"', 6, "in the directory of"),
-        (READS + '[asgi]\napp = "a"\ndirectory = "/srv"', 3, 'write server = "replaceable"'),
         (TOP + PHP + "[[periodic]]\nevery_s = 5", 5, "either `path` or `command`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\ncommand = ["a"]', 7, "no [[command]] `a`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\npath = "/a"\n' * 2, 8, "the same work"),
@@ -126,6 +123,14 @@ def test_a_file_saved_on_windows_means_the_same(tmp_path: Path) -> None:
     text = TOP + PHP + "[[step]]\nname = 'a'\nrun = '''\ncd /\nls\n'''\n"
     expected = load_description(written(tmp_path, text))
     assert load_description(written(tmp_path, "\N{BYTE ORDER MARK}" + text.replace("\n", "\r\n"))) == expected
+
+
+@pytest.mark.parametrize("sections", ['[gunicorn]\napp = "a:b"\ndirectory = "/srv"\n', PHP + DAEMON])
+def test_reads_does_not_make_a_server_replaceable(tmp_path: Path, sections: str) -> None:
+    path = written(tmp_path, READS + sections)
+    assert [(finding.severity, finding.line) for finding in check_description(path)] == [("warning", 3)]
+    description = compile_description(load_description(path))
+    assert (description.keeps_server, description.read_prefixes, description.lane_directories) == (True, [], [])
 
 
 def test_a_service_without_a_store_gets_a_warning(tmp_path: Path) -> None:
