@@ -28,8 +28,9 @@ class LostWrites:
 
     def check_request(self) -> http.HttpReply | None:
         """Return the error for the client, if there was one since the last check."""
-        error = self._take()
-        return error and (UNREPLICATED if isinstance(error, UnreplicatedWrite) else _MAPPING)
+        if (error := self._take()) is None:
+            return None
+        return UNREPLICATED if isinstance(error, UnreplicatedWrite) else _MAPPING
 
     def check_background(self) -> None:
         """Note one since the last check."""
