@@ -183,6 +183,9 @@ def _port(exposed: list[int]) -> int:
 
 def _volumes(paths: Iterable[str]) -> Iterator[str]:
     for path in paths:
+        if path.startswith(("/tmp/", "/var/tmp/")):  # noqa: S108 - in the guest
+            message = f"The container has the volume {path[:200]!r}, in a directory that a recovery empties."
+            raise RecipeInvalid(message, "Add it to `state_exclude` if it may be lost, or move its data elsewhere.")
         if any(map(PurePosixPath(path).is_relative_to, _DISPOSABLE)):
             continue
         if not _is_valid(path, GuestPath) or any(PurePosixPath(own).is_relative_to(path) for own in _RESERVED):

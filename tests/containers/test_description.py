@@ -72,6 +72,12 @@ def test_volumes_become_stores_in_the_tree() -> None:
         resolved('state_exclude = ["/d*/log"]', Volumes=volumes)
 
 
+def test_a_volume_below_tmp_is_dropped_only_on_request() -> None:
+    with pytest.raises(RecipeInvalid, match="/tmp/data"):
+        resolved("", Volumes={"/tmp/data": {}})
+    assert not resolved('state_exclude = ["/tmp/data"]', Volumes={"/tmp/data": {}}).state
+
+
 @pytest.mark.parametrize(
     ("config", "setting"),
     [
