@@ -54,11 +54,11 @@ class LateWork:
         self._databases: list[int] = []
         self._databases_at_id = -1
 
-    def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> list[str]:
-        """Return when the work has ended. Detached children that still wait are killed; return their names.
+    def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> None:
+        """Return when the work has ended.
 
         Raises:
-            WorkNotFinished: the work cannot end before the deadline.
+            WorkNotFinished: the work cannot end before the deadline, or a child has detached itself.
         """
         started_s = changed_s = message_s = time.monotonic()
         messages = None
@@ -68,7 +68,7 @@ class LateWork:
             children, workers = self.children(), self._shim.workers()
             others = {*children, *(pid for worker in workers for pid in table.offspring(worker))}.difference(workers)
             if not (others or earlier) and self._is_synchronous():
-                return []  # The barrier has already waited for these.
+                return  # The barrier has already waited for these.
             self._serve()
             members = table.inspect_all(self._shim.members())
             now_s = time.monotonic()
@@ -92,7 +92,8 @@ class LateWork:
             if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
                 if wake_ups:
                     raise WorkNotFinished(f"work in {', '.join(names)} waits and would not end in time")
-                return self._kill_daemons(children)
+                self._refuse_daemons(children)
+                return
             if now_s > deadline_s:
                 raise WorkNotFinished(f"work in {', '.join(names)} has not ended in time")
             if is_busy or threads == earlier:
@@ -117,18 +118,18 @@ class LateWork:
         has_answered = self._has_one_worker or len(members) == 1
         if not has_answered or self._shim.may_have_loop:
             return False
-        return not any(table.has_threads(pid) or self._shim.alarm_s(pid) > self._began_s for pid in members)
+        alarms = self._shim.alarms()
+        return not any(table.has_threads(pid) or alarms.get(pid, 0) > self._began_s for pid in members)
 
-    def _kill_daemons(self, children: dict[int, table.ProcessInfo]) -> list[str]:
-        """Kill the children that have detached themselves. Those below a member stay, since it may use them again."""
+    def _refuse_daemons(self, children: dict[int, table.ProcessInfo]) -> None:
+        """A detached child may wait for a lock or a signal, and then write. A member may use its own children again."""
         owners = self._shim.members()
         for owner in owners if children else ():
             owners += [pid for pid, info in children.items() if info.parent == owner and pid not in owners]
-        daemons = {pid: info.name for pid, info in children.items() if pid not in owners}
-        table.kill_all(list(daemons))
-        if len(daemons) < len(children) and len(table.tagged(self._tag)) > PROCESSES_MAX:
+        if daemons := sorted({info.name for pid, info in children.items() if pid not in owners}):
+            raise WorkNotFinished(f"{', '.join(daemons)} has detached itself, and waits")
+        if children and len(table.tagged(self._tag)) > PROCESSES_MAX:
             raise WorkNotFinished(f"the service has more than {PROCESSES_MAX} processes")
-        return sorted(set(daemons.values()))
 
     def children(self) -> dict[int, table.ProcessInfo]:
         """Return the live processes that the request has started."""
@@ -153,9 +154,9 @@ class LateWork:
 
 
 def pending_alarms(shim: Shim, process_ids: Iterable[int]) -> dict[int, float]:
-    """Return the processes that will get a `SIGALRM`, each with the `time.monotonic` of that moment."""
-    past_s = time.monotonic() - _SIGNAL_DELAY_S
-    return {pid: due_s for pid in process_ids if (due_s := shim.alarm_s(pid)) > past_s}
+    """Return the processes that have set an alarm or a POSIX timer, each with the `time.monotonic` of its last."""
+    alarms, past_s = shim.alarms(), time.monotonic() - _SIGNAL_DELAY_S
+    return {pid: alarms[pid] for pid in process_ids if alarms.get(pid, 0) > past_s}
 
 
 def await_idle_start(

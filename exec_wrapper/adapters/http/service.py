@@ -524,8 +524,7 @@ class Service:
         return [pid for server in self._databases for pid in server.process_ids()]
 
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
-        for name in self._await_late_work(late_work, deadline_s, on_wait):
-            _logger.warning("killed the idle process %s, which a request had left behind", name)
+        self._await_late_work(late_work, deadline_s, on_wait)
         if not (self.is_application_running() and self.are_databases_running()):
             raise RequestFailed("a process of the service has exited")
         # When a worker dies, the web server still replies, with its own error page or with the worker's partial output.
@@ -533,14 +532,14 @@ class Service:
             crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
             raise crashed("a worker of the service has exited")
 
-    def _await_late_work(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> list[str]:
-        """Return the names of the processes that were left behind, and killed."""
+    def _await_late_work(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
         barrier = self._description.barrier
         # The barrier's page would run beside the request's tasks, and could draw their random numbers.
-        daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.may_have_loop else []
+        if self._probe and self.shim.may_have_loop:
+            late_work.await_end(deadline_s, on_wait)
         if self._application and not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
             self.await_barrier(deadline_s, on_wait)
-        return daemons + late_work.await_end(deadline_s, on_wait)
+        late_work.await_end(deadline_s, on_wait)
 
     def await_barrier(self, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
         """Return when the worker has answered the barrier probe. Raises as `request` does."""

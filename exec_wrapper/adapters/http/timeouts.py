@@ -11,11 +11,12 @@ from pathlib import Path
 
 from exec_wrapper.adapters.http import process_table as table
 
-_HARMLESS = ("Timeout", "timeout.rb:", "AR Pool Reaper", "reaper.rb:", "connection_poo*", "jemalloc_bg_thd")
-"""How the names of threads begin that never act for an application.
+_HARMLESS = re.compile(r"|Timeout|(timeout|reaper)\.rb:.*|AR Pool Reaper|connection_poo\*|jemalloc_bg_thd")
+"""The names of the threads that never act for an application.
 
 Ruby's Timeout sleeps on after its block has ended. Rails closes idle connections, and jemalloc returns free memory.
-Ruby names a thread after its source file, and cuts a long name with `*`.
+Ruby names a thread after its source file, and cuts a long name with `*`. It keeps one that has ended for 3 s, without
+a name.
 """
 _NONE = 0xFFFFFFFF
 """The timeout -1, as an `int`."""
@@ -56,8 +57,7 @@ def timed_threads(workers: Collection[int], others: Collection[int], announced: 
     for worker in workers:
         found.update(thread for thread in table.threads(worker) if _is_timed(thread, announced, thread == worker))
     found.update(filter(_has_armed_timerfd, (*workers, *others)), filter(_has_posix_timer, others))
-    # Ruby keeps a thread that has ended for 3 s, without a name.
-    return {thread for thread in found if (name := table.thread_name(thread)) and not name.startswith(_HARMLESS)}
+    return {thread for thread in found if not _HARMLESS.fullmatch(table.thread_name(thread))}
 
 
 def _has_armed_timerfd(process_id: int) -> bool:

@@ -214,6 +214,7 @@ _PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
 _ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
 _SLEEPS = slice(_Page.sleeps.offset, _Page.sleeps.offset + _Page.sleeps.size)
 _FILE_GUARD = slice(_Page.is_mapping_refused.offset, _Page.new_paths.offset + _Page.new_paths.size)
+_ALARMS = slice(_Page.alarms.offset, _Page.alarms.offset + _Page.alarms.size)
 
 
 class FileReport(NamedTuple):
@@ -576,10 +577,11 @@ class Shim:
         """Return threads that have begun a timed wait in the request, each with the `time.monotonic` of its end."""
         return {sleep.thread: sleep.due_ns / 1e9 for sleep in self._page.sleeps if sleep.thread}
 
-    def alarm_s(self, process_id: int) -> float:
-        """Return the `time.monotonic` of a process's last `SIGALRM`, which may be past, or 0."""
-        alarm = self._page.alarms[process_id % len(self._page.alarms)]
-        return float(alarm.due_ns / 1e9 if alarm.thread == process_id else 0)
+    def alarms(self) -> dict[int, float]:
+        """Return processes with the `time.monotonic` of their last alarm or POSIX timer, which may be past."""
+        listed = self._page.alarms if any(self._memory[_ALARMS]) else ()
+        entries = sorted((alarm.due_ns / 1e9, alarm.thread & 0xFFFFFFFF) for alarm in listed if alarm.thread)
+        return {process_id: due_s for due_s, process_id in entries}
 
     def take_stray_writer(self) -> str | None:
         """Return the process that has written to a store without a request since the last call, if there is one."""

@@ -103,6 +103,7 @@
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"
+#include "preload/timers.c"
 #include "preload/hooks.c"
 #include "preload/random.c"
 #include "preload/generators.c"

@@ -65,7 +65,7 @@ struct shared_page {
     uint32_t redis_messages;
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
-    struct sleep alarms[ALARM_SLOTS]; /* see `list_alarm`; a process id selects its entry */
+    struct sleep alarms[ALARM_SLOTS]; /* see timers.c */
     int64_t daemon_monotonic_ns;                               /* the supervisor's clock; see clocks.c */
     int64_t run_time_us;                                       /* the agreed time of a daemon's run; see files.c */
     uint8_t lists_launches;                                    /* see parking.c */

@@ -15,6 +15,7 @@ long syscall(long number, ...) {
     if (number == SYS_renameat2) return override_renameat2(a[0], a[1], a[2], a[3], a[4], a[5]);
     /* Operations in a ring would bypass the shim. Libraries fall back to ordinary calls. */
     if (number == SYS_io_uring_setup && is_application()) return errno = ENOSYS, -1;
+    if (number == SYS_timerfd_settime) note_timer_file(0);
     int command = a[1] & FUTEX_CMD_MASK;
     if (number == SYS_futex && (command == FUTEX_WAIT || command == FUTEX_WAIT_BITSET)) return wait_on_futex(a);
     return checked(REAL(syscall)(number, a[0], a[1], a[2], a[3], a[4], a[5]));

@@ -168,30 +168,6 @@ int sigtimedwait(const sigset_t *signals, siginfo_t *signal, const struct timesp
     WAIT(begin_wait(FOR_EVENTS, length_of(length)), REAL(sigtimedwait)(signals, signal, length),
          result < 0 && errno == EAGAIN)
 
-/* An alarm ends a wait that has no timeout. It may be older than the request. */
-static void list_alarm(int64_t length_ns, bool repeats) {
-    if (!is_application() || is_daemon()) return;
-    pid_t id = REAL(getpid)();
-    struct sleep *own = &page->alarms[id % ALARM_SLOTS];
-    if (length_ns) *own = (struct sleep){id, repeats ? INT64_MAX : real_ns(CLOCK_MONOTONIC) + length_ns};
-    else if (own->thread == id) own->thread = 0;
-}
-
-unsigned alarm(unsigned length_s) {
-    unsigned left_s = REAL(alarm)(length_s);
-    return list_alarm(length_s * SECOND_NS, false), left_s;
-}
-
-static int64_t timeval_ns(const struct timeval *time) { return to_ns(&(struct timespec){time->tv_sec, time->tv_usec * 1000}); }
-
-int setitimer(__itimer_which_t kind, const struct itimerval *time, struct itimerval *former) {
-    if (put_message) return 0; /* See the timeouts in sessions.c. */
-    struct itimerval given = time ? *time : (struct itimerval){0};
-    int result = REAL(setitimer)(kind, time, former);
-    if (!result && kind == ITIMER_REAL) list_alarm(timeval_ns(&given.it_value), timeval_ns(&given.it_interval));
-    return result;
-}
-
 /* futex(2), as C++ and Rust call it. */
 static long wait_on_futex(const long a[6]) {
     const struct timespec *deadline = (void *)a[3];

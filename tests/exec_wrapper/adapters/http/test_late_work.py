@@ -54,6 +54,9 @@ class Scene:
             self._busy.stdin.close()
         return {} if self._busy else {self.member.pid: 0.0}
 
+    def alarms(self) -> dict[int, float]:
+        return {}
+
     def members(self) -> list[int]:
         return [self.member.pid]
 

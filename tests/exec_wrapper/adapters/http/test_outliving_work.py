@@ -35,13 +35,17 @@ def forever(work):
 def alarm(*times_s):
     signal.signal(signal.SIGALRM, write), signal.setitimer(signal.ITIMER_REAL, *times_s)
 def await_timerfd(length_ms):
-    libc = ctypes.CDLL(None)
     file = libc.timerfd_create(time.CLOCK_MONOTONIC, 0)
     libc.timerfd_settime(file, 0, (ctypes.c_long * 4)(0, 0, 0, length_ms * 10**6), None)
     os.read(file, 8)
+def posix_timer(length_s, clock=time.CLOCK_MONOTONIC):
+    signal.signal(signal.SIGALRM, write), libc.timer_create(clock, None, ctypes.byref(timer := ctypes.c_void_p()))
+    libc.timer_settime(timer, 0, (ctypes.c_long * 4)(0, 0, *divmod(int(length_s * 1e9), 10**9)), None)
+    return timer
 def tell_helper(line):
     print(line, file=helper.stdin, flush=True)
 
+libc = ctypes.CDLL(None)
 jobs, pool = queue.Queue(), concurrent.futures.ThreadPoolExecutor(1)
 if not os.environ.get("ALONE"):
     thread(lambda: forever(lambda: jobs.get()()))
@@ -117,6 +121,7 @@ def _short_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
         "pool.submit(lambda: (time.sleep(0.2), write()))",
         "tell_helper('sleep 0.2; echo x >$NOTES/late')",
         "alarm(0.2)",
+        "posix_timer(0.2)",
         "thread(lambda: (await_timerfd(200), write()))",
     ],
 )
@@ -134,6 +139,8 @@ def test_what_a_request_starts_or_wakes_belongs_to_it(gunicorn: GenericAdapter, 
         "tell_helper('sleep 9000')",
         "signal.alarm(9000)",
         "alarm(9000, 9000)",
+        "posix_timer(9000), libc.timer_delete(posix_timer(1)), signal.alarm(0)",
+        "thread(lambda: (libc.prctl(15, b'TimeoutSweeper'), time.sleep(9000)))",
     ],
 )
 def test_a_request_is_refused_at_once_if_its_work_wakes_up_too_late(gunicorn: GenericAdapter, code: str) -> None:
@@ -148,6 +155,7 @@ def test_a_child_that_waits_for_a_posix_timer_is_not_left_behind(gunicorn: Gener
 
 def test_a_timer_that_is_cancelled_does_no_harm(gunicorn: GenericAdapter) -> None:
     code = "(lambda late: (late.start(), threading.Timer(0.1, late.cancel).start()))(threading.Timer(9000, write))"
+    code += ", libc.timer_delete(posix_timer(9000)), posix_timer(9000, time.CLOCK_PROCESS_CPUTIME_ID)"
     reply, update = execute(gunicorn, get(path(f"{code}, signal.alarm(9000), signal.alarm(0)")))
     assert (reply.endswith(b"ok"), update) == (True, b"")
 
@@ -156,6 +164,8 @@ def test_the_alarm_of_a_worker_without_threads_belongs_to_its_request(sites: Sit
     adapter = sites.start(site(sites, ALONE="1"))
     assert b"late" in repeatable(adapter, path("alarm(0.2)")).update
     assert is_refused(adapter, "alarm(0.2, 0.2)")
+    assert is_refused(adapter, "posix_timer(9000)")
+    assert is_refused(adapter, "os.timerfd_settime(os.timerfd_create(time.CLOCK_MONOTONIC), initial=9000)", 1000)
 
 
 @pytest.mark.long

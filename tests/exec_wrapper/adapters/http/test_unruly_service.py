@@ -48,18 +48,13 @@ def test_work_after_the_reply_belongs_to_the_request(adapter: GenericAdapter, pa
     assert notices(adapter, STRAY_CHANGE) == []
 
 
-@pytest.mark.parametrize("page", ["daemon", "timer"])
+@pytest.mark.parametrize("page", ["daemon", "idle-daemon", "timer"])
 def test_work_that_cannot_end_in_time_is_stopped_and_undone(adapter: GenericAdapter, page: str) -> None:
     before = state_parts(adapter)
     reply, update = execute(adapter, get(f"/{page}?left-by-{page}"))
     assert b"X-Spare-Error: work-not-finished" in reply
     assert (update, state_parts(adapter), processes_with(f"left-by-{page}")) == (b"", before, [])
     assert execute(adapter, get(f"/write?after-{page}")).update
-
-
-def test_a_daemon_that_only_waits_is_killed_and_the_request_succeeds(adapter: GenericAdapter) -> None:
-    assert execute(adapter, get("/idle-daemon?only-waiting")).reply.startswith(b"HTTP/1.1 200 ")
-    assert processes_with("only-waiting") == []
 
 
 def test_a_helper_process_stays_and_its_writes_belong_to_the_request(adapter: GenericAdapter) -> None:
