@@ -168,6 +168,7 @@ class _Page(ctypes.Structure):
         ("has_server_called", c_uint8),
         ("clock_reads", c_uint32),
         ("tick_count", c_uint32),
+        ("wall_reads", c_uint32),
         ("start_time_us", c_int64),
         ("was_refused", c_uint32),
         ("lane", c_uint32),

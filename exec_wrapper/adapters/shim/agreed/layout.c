@@ -55,6 +55,7 @@ struct shared_page {
     uint8_t has_server_called;    /* in its run, another process has begun a mail or a call */
     uint32_t clock_reads;         /* through the supervisor's vDSO */
     uint32_t tick_count;          /* see ticks.c */
+    uint32_t wall_reads;          /* likewise */
     int64_t start_time_us;        /* `time_us` without the ticks; see `file_time` */
 
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */

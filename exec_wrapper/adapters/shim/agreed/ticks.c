@@ -4,12 +4,17 @@
  * anyway is: a file of a store is created or emptied, or something gets a name there. A daemon has the same age on all
  * replicas, so each of its messages to a database is a tick too; see the supervisor's turns.c.
  *
+ * For the same reason, a daemon's read in nanoseconds may count, as one nanosecond; see preload/clocks.c. A tick adds
+ * the whole microseconds of these to the time, so that no database is behind the daemon.
+ *
  * stores/files/times.py keeps the next request from beginning among these times.
  */
 
 static void tick(void) {
     count(&page->tick_count);
-    __atomic_fetch_add(&page->time_us, 1, __ATOMIC_SEQ_CST);
+    uint32_t reads_us = page->wall_reads / 1000;
+    __atomic_fetch_add(&page->time_us, 1 + reads_us, __ATOMIC_SEQ_CST);
+    if (reads_us) page->wall_reads -= reads_us * 1000;
 }
 
 /* SQLite creates its log and the index only if no connection has the database open. */

@@ -8,7 +8,8 @@
  * requests, when it is real. It therefore stops at its real value when a process joins a request, and catches up
  * afterwards. Replicas agree on durations, but not on its value. All threads of a process share it.
  *
- * Under a supervisor, a process always reads that one's clocks, which the page shows. Its waits are left alone.
+ * Under a supervisor, a process always reads that one's clocks, which the page shows. Its waits are left alone. It has
+ * the same age on all replicas, so there a read of the wall clock's nanoseconds advances them by one.
  */
 
 #define SPIN_READS 20000      /* this many consecutive clock reads from one call site indicate a busy wait */
@@ -78,34 +79,40 @@ static void end_busy_wait(const void *reader, enum clock_kind kind) {
 }
 
 /* The steps of a busy wait are forgotten at the next run. A daemon's clock then stands still, and does not go back. */
-static int64_t supervised_wall_ns(void) {
-    int64_t wall_ns = real_ns(CLOCK_REALTIME) + self.ticks_ns, back_ns = self.last_wall_ns - wall_ns;
-    return 0 < back_ns && back_ns < 3600 * SECOND_NS ? self.last_wall_ns : wall_ns;
+static int64_t supervised_wall_ns(bool is_unique) {
+    int64_t wall_ns = real_ns(CLOCK_REALTIME) + self.ticks_ns + (is_unique ? count(&page->wall_reads) : page->wall_reads);
+    int64_t back_ns = self.last_wall_ns - wall_ns;
+    return 0 <= back_ns && back_ns < 3600 * SECOND_NS ? self.last_wall_ns + is_unique : wall_ns;
 }
 
-static int read_clock(clockid_t clock, struct timespec *time, const void *reader) {
+/* Programs take the nanoseconds of the wall clock for unique. A JVM reads them more often in a new domain, where it
+ * unpacks and compiles its application. */
+static bool must_be_unique(clockid_t clock) { return clock == CLOCK_REALTIME && strcmp(program_name, "java"); }
+
+static int read_clock(clockid_t clock, struct timespec *time, bool is_fine, const void *reader) {
     enum clock_kind kind = kind_of(clock);
     if (given_time_us && kind == WALL) return *time = from_ns(*given_time_us * 1000), 0;
     bool is_member = (kind == WALL ? in_request() : in_application()) || (is_daemon() && kind != CPU);
     if (is_member) end_busy_wait(reader, kind);
-    if (kind == WALL) self.last_wall_ns = is_daemon() ? supervised_wall_ns() : is_member ? agreed_wall_ns() : 0;
+    if (kind == WALL) self.last_wall_ns = is_daemon() ? supervised_wall_ns(is_fine && must_be_unique(clock))
+                                         : is_member ? agreed_wall_ns() : 0;
     if (!(kind == MONOTONIC ? is_application() : is_member)) return REAL(clock_gettime)(clock, time);
     *time = from_ns(kind == WALL ? self.last_wall_ns : kind == MONOTONIC ? monotonic_ns() : self.ticks_ns);
     return 0;
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
-    return read_clock(clock, time, __builtin_return_address(0));
+    return read_clock(clock, time, true, __builtin_return_address(0));
 }
 
 int timespec_get(struct timespec *time, int base) {
-    return base == TIME_UTC && !read_clock(CLOCK_REALTIME, time, __builtin_return_address(0)) ? base : 0;
+    return base == TIME_UTC && !read_clock(CLOCK_REALTIME, time, true, __builtin_return_address(0)) ? base : 0;
 }
 
 int gettimeofday(struct timeval *time, void *zone) {
     struct timespec now;
     if (zone) memset(zone, 0, sizeof(struct timezone));
-    read_clock(CLOCK_REALTIME, &now, __builtin_return_address(0));
+    read_clock(CLOCK_REALTIME, &now, false, __builtin_return_address(0));
     struct timeval *volatile result = time; /* declared non-null, but the kernel accepts NULL */
     if (result) *result = (struct timeval){now.tv_sec, now.tv_nsec / 1000};
     return 0;
@@ -113,7 +120,7 @@ int gettimeofday(struct timeval *time, void *zone) {
 
 time_t time(time_t *result) {
     struct timespec now;
-    read_clock(CLOCK_REALTIME, &now, __builtin_return_address(0));
+    read_clock(CLOCK_REALTIME, &now, false, __builtin_return_address(0));
     if (result) *result = now.tv_sec;
     return now.tv_sec;
 }

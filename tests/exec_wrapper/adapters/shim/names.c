@@ -8,7 +8,7 @@
 
 static long now_ns(void) {
     struct timespec now;
-    return clock_gettime(CLOCK_REALTIME, &now), now.tv_sec * 1000000000 + now.tv_nsec;
+    return clock_gettime(CLOCK_REALTIME, &now), now.tv_sec * 1000000000 + now.tv_nsec / 1000 * 1000;
 }
 
 #define SHOW(label, call) do { long start = now_ns(); call; printf("%s %s %ld\n", label, #call, now_ns() - start); } while (0)
