@@ -206,7 +206,7 @@ OVERRIDE(linkat, NAME_IN_C_D)
 #define RENAMED_A_TO_D(call) RENAMED(call, a, b, c, d)
 OVERRIDE(rename, RENAMED_A_B) OVERRIDE(renameat, RENAMED_A_TO_D) OVERRIDE(renameat2, RENAMED_A_TO_D)
 
-CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
+CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
 CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat) CHECKED(__xmknod) CHECKED(__xmknodat)
 CHECKED(futimes) CHECKED(lutimes) CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)

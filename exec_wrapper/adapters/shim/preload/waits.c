@@ -68,15 +68,18 @@ static struct wait begin_wait_until(enum wait_kind kind, const struct timespec *
     return wait;
 }
 
-/* Loops such as `while now() <= deadline: poll(0)` need the clock to advance, whatever else the thread reads it for. */
+/* Loops such as `while now() <= deadline: poll(0)` need the clock to advance, whatever else the thread reads it for.
+ * A supervisor wakes a thread exactly at its deadline. Puma's master then runs such a loop for each of the two clocks. */
 static void count_empty_wait(void) {
-    if (in_application() && ++self.empty_wait_count % EMPTY_WAITS == 0) advance_to(monotonic_ns() + 1000);
+    if (!in_application() || ++self.empty_wait_count % EMPTY_WAITS) return;
+    advance_to(monotonic_ns() + 1000);
+    if (is_daemon()) self.ticks_ns += 1000;
 }
 
 static void end_wait(const struct wait *wait, bool has_expired) {
     if (wait->sleep) __sync_bool_compare_and_swap(&wait->sleep->thread, wait->thread, 0);
     if (!wait->length_ns && has_expired) count_empty_wait();
-    if (is_daemon() && wait->length_ns) self.read_count = self.monotonic_read_count = 0;
+    if (is_daemon() && wait->length_ns) self.read_count = self.monotonic_read_count = self.empty_wait_count = 0;
     if (wait->length_ns <= 0 || !page) return;
     bool is_same_request = in_request() && wait->generation == self.generation;
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;

@@ -232,6 +232,15 @@ int futimens(int fd, const struct timespec times[2]) {
     if (!result && in_application()) note_foreign_file(fd, "", AT_EMPTY_PATH);
     return result;
 }
+/* Up to version 20, gunicorn's worker shows that it lives by the change time of a deleted file. A process under a
+ * supervisor sees the modification time in its place. */
+int fchmod(int fd, mode_t mode) {
+    struct stat status;
+    int result = checked(REAL(fchmod)(fd, mode));
+    if (!result && is_daemon() && !bare_call(SYS_fstat, fd, (long)&status, 0, 0, 0, 0) && !status.st_nlink)
+        REAL(futimens)(fd, (struct timespec[]){{0, UTIME_OMIT}, from_us(page->time_us)});
+    return result;
+}
 int utime(const char *path, const struct utimbuf *times) {
     return times ? checked(REAL(utime)(path, times)) : utimensat(AT_FDCWD, path, NULL, 0);
 }
