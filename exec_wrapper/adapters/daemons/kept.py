@@ -247,6 +247,12 @@ class KeptDaemon:
         """The names of its processes."""
         return [name for group in self._groups for name in group.programs]
 
+    @property
+    def may_have_master(self) -> bool:
+        """Whether one of its processes has a child."""
+        found = process_table.inspect_all(pid for group in self._groups for pid in process_table.tagged(group.tag))
+        return any(info.parent in found for info in found.values())
+
     def follow_clock(self, now_us: int) -> None:
         """Before a run, set the daemon's clock back if an operator has set the agreed time far back."""
         if self.time_us > now_us + _AHEAD_US_MAX:

@@ -9,6 +9,7 @@ from exec_wrapper.adapters.errors import RequestTimeout
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 
 _DRAIN_US, _DRAIN_STEP_US = 5_000_000, 250_000
+_LEAP_US_MAX = 5_000_000
 _BUDGETS_MAX = 8
 """How many budgets of points the timers may use in one walk."""
 
@@ -49,10 +50,18 @@ class Steps:
         time.sleep(length_us / 1e6)
         self._deadline_s += length_us / 1e6
 
+    def _approach(self, leap_us: int) -> None:
+        """Shorten a long leap. After it, a master would find its worker's heartbeat too old, and kill it."""
+        server = self._server
+        if leap_us - server.time_us > _LEAP_US_MAX and server.may_have_master:
+            while (step_us := server.time_us + _LEAP_US_MAX) < leap_us and not self._run(step_us, step_us).has_exited:
+                pass
+
     def catch_up(self, leap_us: int, now_us: int, stops_at_call: bool = False) -> Ending:
         """Walk from `leap_us` to `now_us`, and fire each timer at its time. Only a server that stays busy leaps."""
         server, budgets = self._server, _BUDGETS_MAX
         stops_at_call &= not server.calls
+        self._approach(leap_us)
         while True:
             began_us = max(leap_us, server.time_us)
             ending = self._run(leap_us, now_us)
@@ -61,8 +70,9 @@ class Steps:
             if not ending.is_cut:  # It has an open call.
                 leap_us = min(server.time_us + max(ending.due_us, 1), now_us)
             elif not (budgets := budgets - 1) or server.time_us - began_us < rules.LAG_US:
+                self._approach(now_us)
                 server.leap(now_us)
-                return ending
+                return self.finish() if server.has_exited else ending
 
     def work(self) -> bool:
         """Let it run for a while without moving its clock, and return whether it is then idle."""

@@ -58,3 +58,9 @@ def count_after(cell: DaemonCell, pauses_s: list[int]) -> str:
 def test_a_worker_lives_on_while_time_passes(cell: DaemonCell, server: str) -> None:
     begin(cell, server)
     assert [count_after(cell, []), count_after(cell, [9] * 15), crashes(cell)] == ["1", "2", []]
+
+
+@pytest.mark.parametrize("server", ["gunicorn", long("gunicorn 20"), long("puma"), long("unicorn")])
+def test_a_worker_lives_on_after_the_server_was_frozen_for_minutes(cell: DaemonCell, server: str) -> None:
+    begin(cell, server)
+    assert [count_after(cell, []), count_after(cell, [6, 200, 1, 6]), crashes(cell)] == ["1", "2", []]
