@@ -14,6 +14,7 @@
  */
 
 #define MARK_BYTES_MAX 256
+#define SEND_BUFFER_BYTES (16 << 20) /* The kernel doubles it. */
 #define POLLS_MAX 16  /* in one turn */
 #define LOCKS_MAX 256 /* likewise */
 
@@ -102,10 +103,13 @@ static void await_others(void) {
     has_sent = may_have_woken = false;
 }
 
-/* Some algorithms spread a connection's packets over real time, even on loopback. Every kernel has this one. */
+/* Some algorithms spread a connection's packets over real time, even on loopback. Every kernel has this one.
+ * The moment at which a send buffer is full depends on real time too, so it gets room for a whole reply. */
 static void stop_pacing(const struct thread *one, int descriptor) {
-    int file = borrow(one->process, descriptor);
-    setsockopt(file, IPPROTO_TCP, TCP_CONGESTION, "reno", strlen("reno")), close(file);
+    int file = borrow(one->process, descriptor), size = SEND_BUFFER_BYTES;
+    if (!setsockopt(file, IPPROTO_TCP, TCP_CONGESTION, "reno", strlen("reno")))
+        setsockopt(file, SOL_SOCKET, SO_SNDBUFFORCE, &size, sizeof size);
+    close(file);
 }
 
 /* A cache, such as Python's bytecode, is filled on one replica and not on another. So only the stores count. */
