@@ -142,7 +142,7 @@ def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -
         not ask for the job, or if the cell neither serves nor `is_paused`.
     """
     try:
-        view = look_at_servers(config)
+        view = look_at_servers(config) if is_paused else _await_kept_server(config, report)
     except ControlError, OSError:
         return 0
     claims = sum(answer.plans_restarts for answer in view.answers.values())
@@ -173,6 +173,22 @@ def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -
     if _is_reported(view, Kind.WRITES_LOST):
         report("warning: acknowledged writes may be lost; see `spare events -k unsaved_work -k stray_change`")
     return status
+
+
+def _await_kept_server(config: Config, report: Reporter) -> CellView:
+    """Look at the cell once its kept server, if it has one, has ended a slow request, stop or start."""
+    deadline_s = time.monotonic() + STOP_LIMIT_S
+    while True:
+        view = look_at_servers(config)
+        is_kept = any(answer.keeps_server for answer in view.answers.values())
+        if not is_kept or view.state in SERVES or _is_reported(view, Kind.INTAKE_PAUSED):
+            return view
+        if time.monotonic() >= deadline_s or not (
+            view.state == "starting" or _is_reported(view, Kind.REQUESTS_STALLED)
+        ):
+            report("warning: the cell does not serve, so its kept server loses what it has only in memory")
+            return view
+        time.sleep(STOP_POLL_S)
 
 
 def _is_reported(view: CellView, kind: Kind) -> bool:

@@ -172,7 +172,8 @@ def carry_out(started: Config, config: Config, steps: Sequence[Step], report: Re
     for step in steps:
         if step.is_restart:
             _await_whole(config, None, limit_s)
-            if step.member.is_server:
+            # A kept server goes on in the other servers' domains. A stop would hold it for a minute (J5).
+            if step.member.is_server and not any(answer.keeps_server for answer in look(config).answers.values()):
                 prepare_stop(config, report)
             _restart(config, step.member, report, limit_s)
         else:

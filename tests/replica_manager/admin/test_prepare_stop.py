@@ -87,6 +87,20 @@ def test_a_failure_is_only_a_warning(
     assert waited_s <= cell.now_s < waited_s + 1
 
 
+@pytest.mark.parametrize("state", ["starting", "not_serving"])
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_stop_waits_for_a_busy_kept_server_or_warns(monkeypatch: pytest.MonkeyPatch, state: str, ends: bool) -> None:
+    def look(_config: object) -> Cell:
+        cell.state = "serving" if ends and cell.now_s > 20 else state
+        return cell
+
+    cell = Cell(monkeypatch, 200)
+    stalled = [Condition("not_serving", Kind.REQUESTS_STALLED, "")] * (state == "not_serving")
+    cell.answers[0] |= Status.of(keeps_server=True, conditions=stalled)
+    monkeypatch.setattr(operations, "look_at_servers", look)
+    assert (cell.prepare(), "only in memory" in cell.warnings) == ((200, False) if ends else (0, True))
+
+
 def test_a_stop_does_not_wait_long_for_daemons_without_a_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(monkeypatch, 202)
     cell.answers[0] |= Status.of(conditions=[Condition("warning", Kind.NO_GATEWAY, "")])
