@@ -30,6 +30,7 @@ struct thread {
     bool has_slept;
     bool is_sending;      /* see `tick_for_message` */
     int poll_count, lock_count; /* in this turn; see `has_yielded` */
+    int empty_wait_count;       /* in a row; see `is_spinning` */
     enum { NO_POLL, SLEEPS, IS_STALE, COLLECTS } poll_phase; /* see polls.c */
     ino_t pipe;           /* the one that its call reads or writes, or else 0 */
     bool is_rewound;      /* it is about to repeat its call */

@@ -2,6 +2,8 @@
 
 #define SHORT_WAIT_NS 10000000 /* Python waits 5 ms at a time for its interpreter lock. */
 #define SOCKETS_MAX 256
+#define EMPTY_WAITS_MAX 2048
+#define SPIN_STEP_NS 250000 /* about the real time of one such call */
 
 /* The values of SO_RCVTIMEO. */
 static struct { ino_t inode; int64_t length_ns; pid_t process; int descriptor; } sockets[SOCKETS_MAX];
@@ -33,6 +35,13 @@ static bool set_socket_timeout(struct thread *one, struct user_regs_struct *call
     return answer(call, 0);
 }
 
+/* A loop such as `while not done: sleep(0)` may wait for a timer. So after many waits of no length, each takes a moment.
+ * Call this for every wait. */
+static bool is_spinning(struct thread *one, bool is_empty) {
+    if (!is_empty || program_of(one)->is_go) return one->empty_wait_count = 0, false;
+    return one->empty_wait_count == EMPTY_WAITS_MAX || (one->empty_wait_count++, false);
+}
+
 /* Removes the timeout from `call`, and returns its length. Returns -1 if the call has none, or does not wait. */
 static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
     __typeof__(call->rdi) *place;
@@ -43,6 +52,7 @@ static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
     case SYS_epoll_wait: case SYS_epoll_pwait: case SYS_poll:
         place = call->orig_rax == SYS_poll ? &call->rdx : &call->r10;
         int length_ms = *place;
+        if (is_spinning(one, !length_ms)) return *place = -1, SPIN_STEP_NS;
         return length_ms <= 0 ? -1 : (*place = -1, length_ms * 1000000LL);
     case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: case SYS_accept: case SYS_accept4:
         known = S_ISSOCK(used_file.st_mode) ? timeout_of_socket(used_file.st_ino) : NULL;
@@ -65,14 +75,15 @@ static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
     case SYS_semtimedop: place = &call->r10, one->result = -EAGAIN; break;
     default: return -1;
     }
-    if (!*place || !read_memory(one, *place, time, sizeof time)) return -1;
-    int64_t length_ns = to_ns(time, unit_ns);
+    int64_t length_ns = *place && read_memory(one, *place, time, sizeof time) ? to_ns(time, unit_ns) : -1;
+    int64_t clock_ns = !is_absolute ? 0 : is_wall ? wall_ns() : now_ns;
+    if (is_spinning(one, 0 <= length_ns && length_ns <= clock_ns)) length_ns = SPIN_STEP_NS, is_absolute = false;
     if (length_ns < 0 || (!length_ns && !is_absolute)) return -1;
     *place = 0;
     if (is_sleep) call->orig_rax = SYS_pause;
     if (!is_absolute) return length_ns;
     /* Ruby waits again until its clock is past the deadline. */
-    return length_ns == (is_wall ? wall_ns() : now_ns) ? 1000 : until(length_ns, is_wall);
+    return length_ns == clock_ns ? 1000 : until(length_ns, is_wall);
 }
 
 /* Returns whether the call was changed. One that the kernel repeats after a signal keeps its deadline. */
