@@ -3,7 +3,7 @@
 An update is a list of edits in the order of their paths, so a directory precedes its content. A state is a series of
 edits to an empty directory, one per record. Paths are bytes, relative to the store's directory.
 
-Inode numbers, access times, and the modification times of directories and symbolic links are not state.
+Inode numbers, access times, and the times of symbolic links are not state.
 """
 
 import hashlib
@@ -31,9 +31,12 @@ class Entry(NamedTuple):
     uid: int = 0
     gid: int = 0
     mtime_ns: int = 0
+    """For a directory, 0 if it is unknown."""
     size: int = 0
     target: bytes = b""
     """The target of a symbolic link. For `UNSUPPORTED`, the reason."""
+    born_ns: int = 0
+    """When a request has created the file, or 0."""
 
 
 NO_ENTRY = Entry(ABSENT)
@@ -55,6 +58,7 @@ def encode_edit(edit: Edit) -> bytes:
     entry = edit.entry
     seconds, nanoseconds = divmod(entry.mtime_ns, _NS_PER_S)
     metadata = _METADATA.pack(entry.kind, entry.mode, entry.uid, entry.gid, seconds, nanoseconds, entry.size)
+    metadata += _OFFSET.pack(entry.born_ns) if entry.born_ns else b""
     fields = [edit.path, metadata, entry.target or edit.source]
     for offset, data in edit.extents:
         fields += [_OFFSET.pack(offset), data]
@@ -70,7 +74,8 @@ def decode_edit(record: bytes) -> Edit:
     fields = unpack_fields(record)
     try:
         path, metadata, link = fields[:3]
-        kind, mode, uid, gid, seconds, nanoseconds, size = _METADATA.unpack(metadata)
+        kind, mode, uid, gid, seconds, nanoseconds, size = _METADATA.unpack_from(metadata)
+        (born_ns,) = _OFFSET.unpack(metadata[_METADATA.size :] or bytes(_OFFSET.size))
         extents = [(_OFFSET.unpack(fields[index])[0], fields[index + 1]) for index in range(3, len(fields), 2)]
     except (ValueError, IndexError, struct.error) as error:
         raise StoreError("a file edit in an update or snapshot is malformed") from error
@@ -79,7 +84,8 @@ def decode_edit(record: bytes) -> Edit:
     is_valid = kind in (ABSENT, FILE, DIRECTORY, SYMLINK) and mode <= 0o7777 and size < 1 << 62 and b"\0" not in link
     if not is_valid or any(offset + len(data) > size for offset, data in extents):
         raise StoreError(f"the edit of {display(path)} is malformed")
-    entry = Entry(kind, mode, uid, gid, seconds * _NS_PER_S + nanoseconds, size, link if kind == SYMLINK else b"")
+    mtime_ns = seconds * _NS_PER_S + nanoseconds
+    entry = Entry(kind, mode, uid, gid, mtime_ns, size, link if kind == SYMLINK else b"", born_ns)
     return Edit(path, entry, extents, link if kind == FILE else b"")
 
 
@@ -135,6 +141,11 @@ def _describe_entry(entry: Entry, source: bytes) -> bytes:
     if entry.kind == SYMLINK:
         return b"symlink %s target=%s" % (owner, entry.target)
     if entry.kind == DIRECTORY:
-        return b"directory %s mode=%o" % (owner, entry.mode)
+        return b"directory %s mode=%o%s" % (owner, entry.mode, _describe_time(b"mtime", entry.mtime_ns))
     text = b"%s mode=%o size=%d mtime=%d.%09d" % (owner, entry.mode, entry.size, *divmod(entry.mtime_ns, _NS_PER_S))
+    text += _describe_time(b"born", entry.born_ns)
     return text + b" from=" + source if source else text
+
+
+def _describe_time(name: bytes, time_ns: int) -> bytes:
+    return b" %s=%d.%09d" % (name, *divmod(time_ns, _NS_PER_S)) if time_ns else b""

@@ -13,6 +13,7 @@ import sys
 from contextlib import closing
 
 from exec_wrapper.stores.files.edits import FILE, display
+from exec_wrapper.stores.files.times import set_modified
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, SQLITE_MAGIC, WAL_SUFFIX, FileTree, closing_descriptor
 from exec_wrapper.stores.files.written import Writes
 
@@ -67,7 +68,7 @@ def merge_log(tree: FileTree, path: bytes) -> bool:
     except sqlite3.Error as error:
         _logger.warning("cannot merge the log of %s: %s", display(database), error)
         return False
-    os.utime(database, ns=(mtime_ns, mtime_ns))
+    set_modified(database, mtime_ns)
     return not is_busy
 
 

@@ -10,7 +10,7 @@ A path that may have changed is a *doubt*, with one of the levels in `watch`. Th
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -45,7 +45,7 @@ from exec_wrapper.stores.files.sqlite_logs import (
     merge_log,
     plan_merge,
 )
-from exec_wrapper.stores.files.times import is_stamped, keeps_microseconds
+from exec_wrapper.stores.files.times import is_stamped, keeps_microseconds, marked_ns, set_directory_time, set_modified
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, content_edits
 from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.stores.files.written import TRACKED_BYTES_MIN, WriteLog, Writes, WrittenBlocks
@@ -98,6 +98,8 @@ class FileStore:
         """The user and group that get the paths which `load` adds to a directory of root."""
         self.write_log: WriteLog | None = None
         """The service's writes, from the next `open` on. Without it, they are found by comparing files in full."""
+        self.request_time_us: Callable[[], int] | None = None
+        """Without it, the time of a directory is unknown once its content has changed."""
         self._tree = FileTree(path, self.exclusions)
         self._mapped = MappedFiles(self._tree, lambda: self.write_log.mapping_count if self.write_log else 0)
         self._shadow_directory = shadow_directory
@@ -129,6 +131,8 @@ class FileStore:
             self._merge_logs(self._tree.find_logs())
             for path, entry in self._tree.walk():
                 self._unsynced.add(path)
+                if entry.kind == DIRECTORY:
+                    set_directory_time(self._tree.absolute(path))
                 self._watch_path(path, entry)
                 is_file = entry.kind == FILE
                 for edit in content_edits(path, entry, self._tree.open_file(path)) if is_file else [Edit(path, entry)]:
@@ -166,7 +170,7 @@ class FileStore:
                 with suppress(FileNotFoundError):
                     status = os.lstat(path)
                     if (time_us := times_us.get((status.st_dev, status.st_ino, status.st_uid))) is not None:
-                        os.utime(path, ns=(time_us * 1000, time_us * 1000), follow_symlinks=False)
+                        set_modified(path, time_us * 1000)
 
     def stamp_mapped_writes(self, time_us: int) -> None:
         """Give this time to the files that have been written through a mapping since the last capture.
@@ -188,7 +192,7 @@ class FileStore:
                     is_changed = bool(changed_ranges(self._shadow, self._tree, path, old.size))
                     is_due, wanted_ns = is_due or is_changed, wanted_ns if is_changed else old.mtime_ns
                 if is_due:
-                    os.utime(file, ns=(wanted_ns, wanted_ns), follow_symlinks=False)
+                    set_modified(file, wanted_ns)
 
     def revert(self) -> None:
         """Undo what has changed since the last capture. Unlike `capture` and `apply`, this needs no free space."""
@@ -215,6 +219,9 @@ class FileStore:
                     expire_caches(self._tree, edit.path)
                 self._watch_path(edit.path, edit.entry)
             self._shadow.apply(edits)
+            for parent in {parent_of(edit.path) for edit in edits}:
+                if self._shadow.entry(parent).kind == DIRECTORY:
+                    set_directory_time(self._tree.absolute(parent))
         # The edits have caused events too. Keep only the doubts about other paths, and those from before.
         self._doubts = self._read_doubts()
         for edit in edits:
@@ -327,7 +334,38 @@ class FileStore:
                 difference.ranges[path] = self._written.changed_ranges(self._shadow, path, min(old.size, entry.size))
             if entry != old or difference.ranges.get(path):
                 difference.entries[path] = entry
+        for path in self._stamp_directories(difference, live, doubts):
+            difference.entries[path] = self._tree.entry(path)
+            self._unsynced.add(path)
         return difference
+
+    def _stamp_directories(
+        self, difference: _Difference, live: Mapping[bytes, Entry], doubts: Iterable[bytes]
+    ) -> list[bytes]:
+        """Replace the times that the kernel has given to directories, and return those that have got a new one.
+
+        Only the difference decides, because a temporary or excluded file may exist on one replica and not on another.
+        """
+        changed = set()
+        for path, entry in difference.entries.items():
+            if not entry.kind == self._shadow.entry(path).kind == DIRECTORY:
+                changed |= {path, parent_of(path)}
+        stamped = []
+        for path in changed.union(live, map(parent_of, doubts)):
+            old = self._shadow.entry(path)
+            if live.get(path, old).kind != DIRECTORY:
+                continue
+            with suppress(FileNotFoundError):
+                status = os.lstat(directory := self._tree.absolute(path))
+                time_ns = marked_ns(status)
+                is_set_by_service = time_ns == status.st_mtime_ns and time_ns not in (0, old.mtime_ns)
+                if path in changed and not is_set_by_service:
+                    # The service may have cached an earlier listing under the request's own time.
+                    time_ns = (self.request_time_us() + 1) * 1000 if self.request_time_us else 0
+                set_directory_time(directory, time_ns)
+                if time_ns != old.mtime_ns or path in difference.entries:
+                    stamped.append(path)
+        return stamped
 
     def _merge_logs(self, logs: Iterable[bytes]) -> list[bytes]:
         """Merge the logs that SQLite has written into their databases; return the paths that this affects."""

@@ -23,7 +23,7 @@ from exec_wrapper.stores.files.edits import (
     join,
 )
 from exec_wrapper.stores.files.selection import Exclusions
-from exec_wrapper.stores.files.times import agreed_time_ns
+from exec_wrapper.stores.files.times import agreed_time_ns, as_mark, marked_ns, set_directory_time
 from exec_wrapper.stores.journal import write_all
 from exec_wrapper.stores.listing import raise_unless_gone
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
@@ -83,9 +83,9 @@ class FileTree:
             return Entry(UNSUPPORTED, target=reason)
         mode, uid, gid = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
         if stat.S_ISREG(status.st_mode):
-            return Entry(FILE, mode, uid, gid, agreed_time_ns(status), status.st_size)
+            return Entry(FILE, mode, uid, gid, agreed_time_ns(status), status.st_size, born_ns=marked_ns(status))
         if stat.S_ISDIR(status.st_mode):
-            return Entry(DIRECTORY, mode, uid, gid)
+            return Entry(DIRECTORY, mode, uid, gid, marked_ns(status))
         return Entry(SYMLINK, 0, uid, gid, target=os.readlink(self._prefix + path))
 
     def _unsupported_reason(self, path: bytes, status: os.stat_result) -> bytes:
@@ -192,6 +192,7 @@ class FileTree:
                     _set_permissions(descriptor, entry)
                     for attribute in _attributes(self._prefix + edit.path):
                         os.removexattr(descriptor, attribute)
+                set_directory_time(self._prefix + edit.path, entry.mtime_ns)
             elif entry.kind == SYMLINK:
                 os.symlink(entry.target, name, dir_fd=parent)
                 os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
@@ -210,6 +211,7 @@ class FileTree:
             for path in self.children(directory):
                 if path not in written:
                     self.write(Edit(path, NO_ENTRY))
+            set_directory_time(self._prefix + directory)
 
     def sync(self, paths: Sequence[bytes]) -> None:
         """Make files and directories durable. Writing starts for all of them first, so that they share a commit."""
@@ -277,7 +279,7 @@ def _write_file(parent: int, name: bytes, edit: Edit) -> None:
     with closing_descriptor(os.open(name, os.O_WRONLY | os.O_CREAT | _FILE_FLAGS, 0o600, dir_fd=parent)) as descriptor:
         write_content(descriptor, edit)
         _set_permissions(descriptor, edit.entry)
-        os.utime(descriptor, ns=(edit.entry.mtime_ns, edit.entry.mtime_ns))
+        os.utime(descriptor, ns=(as_mark(edit.entry.born_ns), edit.entry.mtime_ns))
 
 
 def _start_writing(descriptor: int) -> None:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from exec_wrapper.stores.files.edits import display, join
+from exec_wrapper.stores.files.edits import display, join, parent_of
 from exec_wrapper.stores.files.tree import FileTree
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
@@ -150,13 +150,23 @@ class FileWatch:
             try:
                 events = os.read(self._descriptor, _READ_BYTES)
             except BlockingIOError:
-                is_excluded = self._tree.exclusions.matches
-                return {path: doubt for path, doubt in doubts.items() if not (path and is_excluded(path))}
+                return self._without_excluded(doubts)
             for event, count in Counter(_split(events)).items():  # Each commit of SQLite repeats the same events.
                 watch, mask, _, length = _EVENT.unpack_from(event)
                 if changed := self._record(doubts, watch, mask, event[_EVENT.size :].rstrip(b"\0")):
                     own, kind = counts.setdefault(changed, {}), (length > 0, mask)
                     own[kind] = own.get(kind, 0) + count
+
+    def _without_excluded(self, doubts: dict[bytes, int]) -> dict[bytes, int]:
+        """An excluded name still changes the time of its directory."""
+        for path in [path for path in doubts if path and self._tree.exclusions.matches(path)]:
+            if (
+                doubts.pop(path) == CONTENT
+                and (parent := parent_of(path))
+                and not self._tree.exclusions.matches(parent)
+            ):
+                doubts.setdefault(parent, METADATA)
+        return doubts
 
     def close(self) -> None:
         """Remove all watches."""

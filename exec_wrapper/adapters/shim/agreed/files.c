@@ -1,14 +1,15 @@
 /* The status of files and file systems.
  *
- * Replicas agree on a file's path, type, mode, owner, size and modification time. The rest is derived from these.
- * The inode number is a hash of the path without symbolic links. It applies between requests too, because programs
- * compare it with an earlier value: SQLite does so before each write.
+ * Replicas agree on a file's path, type, mode, owner, size, and times of modification and birth. The rest is derived.
+ * The inode number is a hash of the birth and of the path without symbolic links. It applies between requests too,
+ * because programs compare it with an earlier value: SQLite does so before each write.
  */
 
 #define FILE_BLOCK_BYTES 4096
 #define DISK_BLOCKS (1L << 24)
 #define HASH_START 0xcbf29ce484222325u
 #define INODE_BITS 48 /* JavaScript numbers have 53 */
+#define MARK_S (1LL << 32) /* as in stores/files/times.py */
 #define CACHED_INODES 8192
 #define CACHE_WAYS 4 /* With one, files that share a slot would be resolved again in every request. */
 
@@ -104,31 +105,66 @@ static struct timespec agreed_time_of(const struct stat *status) {
     return is_stamped(status) ? status->st_mtim : (struct timespec){status->st_mtime, 0};
 }
 
+/* A *mark* is an access time that stands for the birth of a file, or for the modification time of a directory. */
+static struct timespec as_mark(struct timespec time) { return time.tv_sec += MARK_S, time; }
+
+static bool is_marked(const struct stat *real) { return MARK_S < real->st_atime && real->st_atime < 2 * MARK_S; }
+
+/* Returns zeros if there is no mark. */
+static struct timespec marked_time(const struct stat *real) {
+    return is_marked(real) ? (struct timespec){real->st_atime - MARK_S, real->st_atim.tv_nsec} : (struct timespec){0};
+}
+
+static int64_t in_us(struct timespec time) { return time.tv_sec * 1000000 + time.tv_nsec / 1000; }
+
+/* Completes the `times` that a file is to get, given its status before the call. Only a request may call this. */
+static void keep_mark(const struct stat *real, struct timespec times[2]) {
+    if (S_ISDIR(real->st_mode) && times[1].tv_nsec != UTIME_OMIT) times[0] = as_mark(times[1]);
+    else if (is_marked(real)) times[0] = real->st_atim;
+}
+
+/* Sets the `times` for a file that a request has created or emptied, or for a directory that it has made. */
+static void choose_first_times(const struct stat *real, struct timespec times[2]) {
+    times[1] = file_time(), times[0] = as_mark(times[1]);
+    keep_mark(real, times);
+}
+
 static void make_canonical(struct stat *status, int directory, const char *path, int flags) {
     bool is_directory = S_ISDIR(status->st_mode), is_file = S_ISREG(status->st_mode);
+    int64_t mark_us = in_us(marked_time(status));
     if (in_request()) {
-        /* The time of a directory or a link is not replicated. "Now" makes a cache of its content expire. */
+        /* A link has no replicated time, and a directory has none while its names change. "Now" makes a cache expire. */
         struct timespec time = is_file || is_fixed(status) ? agreed_time_of(status) : file_time();
+        if (is_directory && mark_us) time = mark_us == in_us(status->st_mtim) ? from_us(mark_us) : file_time();
         struct foreign_file *foreign = is_file ? find_foreign_file(status) : NULL;
         if (foreign) time = from_us(foreign->time_us);
-        status->st_atim = status->st_ctim = status->st_mtim = time;
-    }
+        status->st_mtim = time;
+        status->st_atim = status->st_ctim = is_file && mark_us > in_us(time) ? from_us(mark_us) : time;
+    } else if (mark_us) status->st_atim = status->st_mtim;
     if (!is_file && !is_directory && !S_ISLNK(status->st_mode)) return;
     /* All names of a file must have the same number. A store has no such file between requests. */
     uint64_t identity = !is_directory && status->st_nlink > 1 ? 0 : find_identity(status, directory, path, flags);
     if (identity) status->st_dev = identity >> INODE_BITS, status->st_ino = identity % (1L << INODE_BITS);
+    /* Programs look for another number to learn that a file was replaced or removed. */
+    if (identity && is_file && (mark_us || !status->st_nlink))
+        status->st_ino = inode_of((status->st_ino ^ (2 * mark_us + !status->st_nlink)) * 0x9e3779b97f4a7c15u);
     if (is_directory) status->st_nlink = 1, status->st_size = FILE_BLOCK_BYTES; /* 1: the subdirectories are not counted */
     status->st_blksize = FILE_BLOCK_BYTES;
     status->st_blocks = (status->st_size + FILE_BLOCK_BYTES - 1) / FILE_BLOCK_BYTES * (FILE_BLOCK_BYTES / 512);
 }
 
-static struct statx as_statx(const struct stat *status) {
-    struct statx_timestamp time = {status->st_mtime, status->st_mtim.tv_nsec};
+static struct statx_timestamp as_timestamp(struct timespec time) { return (struct statx_timestamp){time.tv_sec, time.tv_nsec}; }
+
+/* Takes the kernel's status, like `make_canonical`. */
+static struct statx canonical_statx(struct stat *status, int directory, const char *path, int flags) {
+    struct timespec birth = S_ISREG(status->st_mode) ? marked_time(status) : (struct timespec){0};
+    make_canonical(status, directory, path, flags);
+    struct statx_timestamp time = as_timestamp(status->st_mtim), later = as_timestamp(status->st_ctim);
     return (struct statx){
         .stx_mask = STATX_BASIC_STATS | STATX_BTIME, .stx_blksize = status->st_blksize, .stx_nlink = status->st_nlink,
         .stx_uid = status->st_uid, .stx_gid = status->st_gid, .stx_mode = status->st_mode, .stx_ino = status->st_ino,
         .stx_size = status->st_size, .stx_blocks = status->st_blocks,
-        .stx_atime = time, .stx_btime = time, .stx_ctime = time, .stx_mtime = time,
+        .stx_atime = later, .stx_btime = birth.tv_sec ? as_timestamp(birth) : time, .stx_ctime = later, .stx_mtime = time,
         .stx_rdev_major = major(status->st_rdev), .stx_rdev_minor = minor(status->st_rdev),
         .stx_dev_major = major(status->st_dev), .stx_dev_minor = minor(status->st_dev)};
 }

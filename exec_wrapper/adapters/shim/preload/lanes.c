@@ -189,13 +189,18 @@ static long checked_new_name(long result, int directory, long path, bool may_be_
     return CHECKED_NAME(result);
 }
 
+static long checked_new_directory(long result, int directory, long path) {
+    if (result >= 0 && in_application()) utimensat(directory, (const char *)path, NULL, AT_SYMLINK_NOFOLLOW);
+    return checked_new_name(result, directory, path, false);
+}
+
 /* Each says which of the arguments of OVERRIDE are the new name. */
-#define NAME_IN_A(result) checked_new_name(result, AT_FDCWD, a, false)
+#define DIRECTORY_IN_A(result) checked_new_directory(result, AT_FDCWD, a)
 #define NAME_IN_B(result) checked_new_name(result, AT_FDCWD, b, false)
-#define NAME_IN_A_B(result) checked_new_name(result, a, b, false)
+#define DIRECTORY_IN_A_B(result) checked_new_directory(result, a, b)
 #define NAME_IN_B_C(result) checked_new_name(result, b, c, false)
 #define NAME_IN_C_D(result) checked_new_name(result, c, d, false)
-OVERRIDE(mkdir, NAME_IN_A) OVERRIDE(mkdirat, NAME_IN_A_B) OVERRIDE(symlink, NAME_IN_B) OVERRIDE(symlinkat, NAME_IN_B_C)
+OVERRIDE(mkdir, DIRECTORY_IN_A) OVERRIDE(mkdirat, DIRECTORY_IN_A_B) OVERRIDE(symlink, NAME_IN_B) OVERRIDE(symlinkat, NAME_IN_B_C)
 OVERRIDE(linkat, NAME_IN_C_D)
 
 #define RENAMED(call, from_directory, from, to_directory, to) ({ \
@@ -209,7 +214,7 @@ OVERRIDE(rename, RENAMED_A_B) OVERRIDE(renameat, RENAMED_A_TO_D) OVERRIDE(rename
 CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
 CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat) CHECKED(__xmknod) CHECKED(__xmknodat)
-CHECKED(futimes) CHECKED(lutimes) CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)
+CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)
 
 #define OPENED_A(call) (refuses_open(AT_FDCWD, (char *)a, b) ? READ_ONLY_FAILURE : checked(call))
 #define OPENED_A_B(call) (refuses_open(a, (char *)b, c) ? READ_ONLY_FAILURE : checked(call))

@@ -38,8 +38,9 @@ ALIAS(__xstat64, __xstat) ALIAS(__lxstat64, __lxstat) ALIAS(__fxstat64, __fxstat
 int statx(int directory, const char *path, int flags, unsigned mask, struct statx *result) {
     if (!is_application()) return REAL(syscall)(SYS_statx, directory, path, flags, mask, result);
     struct stat status;
-    if (fstatat(directory, path, &status, flags & ~AT_STATX_SYNC_TYPE)) return -1;
-    return *result = as_statx(&status), 0;
+    const char *volatile given = path;
+    if (REAL(syscall)(SYS_newfstatat, directory, path, &status, flags &= ~AT_STATX_SYNC_TYPE)) return -1;
+    return *result = canonical_statx(&status, directory, given ? path : "", flags), 0;
 }
 
 #define HALF_FULL(call) { \

@@ -14,6 +14,17 @@ static void stamp(int fd) {
     errno = saved;
 }
 
+/* Call this instead after the file was created or emptied. */
+static void stamp_new_file(int fd) {
+    struct stat real;
+    struct timespec times[2];
+    int saved = errno;
+    bool is_file = in_application() && !REAL(syscall)(SYS_fstat, fd, &real) && S_ISREG(real.st_mode);
+    if (is_file && !is_marked(&real)) choose_first_times(&real, times), REAL(futimens)(fd, times);
+    errno = saved;
+    stamp(fd);
+}
+
 /* The body of a function that changes the file `fd` if its result satisfies `changed`. */
 #define STAMPED(call, changed) { \
     if (refuses_change(fd, "", 0)) return READ_ONLY_FAILURE; \
@@ -147,7 +158,7 @@ static int open_stamped(int directory, const char *path, int flags, mode_t mode)
     int fd = REAL(openat)(directory, path, flags, mode);
     if (fd < 0 && errno == EROFS && is_restricted() && (flags & (O_ACCMODE | O_TRUNC)) == O_RDWR)
         fd = open_sqlite_for_reading(directory, path, flags);
-    if (changes && fd >= 0) stamp(fd), note_new_name(fd, "", flags & O_APPEND);
+    if (changes && fd >= 0) stamp_new_file(fd), note_new_name(fd, "", flags & O_APPEND);
     return checked(fd);
 }
 
@@ -178,7 +189,7 @@ FILE *fopen(const char *path, const char *mode) {
     if (refuses_stream(path, mode)) return NULL;
     bool changes = mode[0] == 'w' || (mode[0] == 'a' && is_missing(AT_FDCWD, path));
     FILE *file = checked_stream(REAL(fopen)(path, mode));
-    if (file && changes) stamp(fileno(file)), note_new_name(fileno(file), "", mode[0] == 'a');
+    if (file && changes) stamp_new_file(fileno(file)), note_new_name(fileno(file), "", mode[0] == 'a');
     if (!file || mode[0] != 'r' || !in_request() || !is_random_device(fileno(file))) return file;
     REAL(fclose)(file);
     return fopencookie(NULL, "r", (cookie_io_functions_t){.read = read_random_stream});
@@ -205,20 +216,21 @@ __attribute__((destructor)) static void stamp_output(void) {
     if (was_written(stdout)) fflush(stdout);
 }
 
-/* Returns `times` with "now" replaced by the agreed time, and in whole microseconds. */
-static const struct timespec *with_agreed_now(const struct timespec *times, struct timespec result[2]) {
-    if (!in_application()) return times;
+/* Returns `times` with "now" replaced by the agreed time, in whole microseconds, and with the file's mark. */
+static const struct timespec *agreed_times(int directory, const char *path, int flags, const struct timespec *times, struct timespec result[2]) {
+    struct stat real;
+    if (!in_application() || REAL(syscall)(SYS_newfstatat, directory, path, &real, flags)) return times;
     for (int index = 0; index < 2; index++) {
         result[index] = !times || times[index].tv_nsec == UTIME_NOW ? file_time() : times[index];
         if (result[index].tv_nsec != UTIME_OMIT) result[index].tv_nsec -= result[index].tv_nsec % 1000;
     }
-    return result;
+    return keep_mark(&real, result), result;
 }
 
 /* Only a file's owner may set an explicit time, but any writer may set "now", so retry with the original times. */
 int utimensat(int directory, const char *path, const struct timespec times[2], int flags) {
     struct timespec agreed[2];
-    int result = REAL(utimensat)(directory, path, with_agreed_now(times, agreed), flags);
+    int result = REAL(utimensat)(directory, path, agreed_times(directory, path, flags, times, agreed), flags);
     if (!result || errno != EPERM) return checked(result);
     result = REAL(utimensat)(directory, path, times, flags);
     if (!result && in_application()) note_foreign_file(directory, path, flags);
@@ -226,7 +238,7 @@ int utimensat(int directory, const char *path, const struct timespec times[2], i
 }
 int futimens(int fd, const struct timespec times[2]) {
     struct timespec agreed[2];
-    int result = REAL(futimens)(fd, with_agreed_now(times, agreed));
+    int result = REAL(futimens)(fd, agreed_times(fd, "", AT_EMPTY_PATH, times, agreed));
     if (!result || errno != EPERM) return checked(result);
     result = REAL(futimens)(fd, times);
     if (!result && in_application()) note_foreign_file(fd, "", AT_EMPTY_PATH);
@@ -242,14 +254,13 @@ int fchmod(int fd, mode_t mode) {
     return result;
 }
 int utime(const char *path, const struct utimbuf *times) {
-    return times ? checked(REAL(utime)(path, times)) : utimensat(AT_FDCWD, path, NULL, 0);
+    return utimensat(AT_FDCWD, path, times ? (struct timespec[]){{times->actime}, {times->modtime}} : NULL, 0);
 }
-int utimes(const char *path, const struct timeval times[2]) {
-    if (!in_application()) return checked(REAL(utimes)(path, times));
-    if (!times) return utime(path, NULL);
-    struct timespec exact[] = {{times[0].tv_sec, times[0].tv_usec * 1000}, {times[1].tv_sec, times[1].tv_usec * 1000}};
-    return utimensat(AT_FDCWD, path, exact, 0);
-}
+#define EXACT(times) \
+    (times ? (struct timespec[]){{times[0].tv_sec, times[0].tv_usec * 1000}, {times[1].tv_sec, times[1].tv_usec * 1000}} : NULL)
+int utimes(const char *path, const struct timeval times[2]) { return utimensat(AT_FDCWD, path, EXACT(times), 0); }
+int lutimes(const char *path, const struct timeval times[2]) { return utimensat(AT_FDCWD, path, EXACT(times), AT_SYMLINK_NOFOLLOW); }
+int futimes(int fd, const struct timeval times[2]) { return futimens(fd, EXACT(times)); }
 
 /* ---- Temporary names ---- */
 

@@ -17,6 +17,8 @@ static const int direct_calls[] = {
     SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind, SYS_mkdir, SYS_mkdirat, SYS_rename,
     SYS_renameat, SYS_renameat2, SYS_link, SYS_linkat, SYS_symlink, SYS_symlinkat, SYS_unlink, SYS_unlinkat, SYS_mprotect};
 
+enum verdict { PASSED, CHANGED, AMENDED }; /* the last is left to `end_direct_call` */
+
 static bool is_direct(struct thread *one, const struct user_regs_struct *call) {
     return call->rip < LIBRARIES_START && program_of(caller = one)->kept;
 }
@@ -55,15 +57,20 @@ static void report_write(const char *link) {
     __atomic_store_n(&page->stray_pid, caller->process, __ATOMIC_SEQ_CST);
 }
 
-/* Gives a file the time of a write, or else only rounds its time down to microseconds. */
-static void stamp(int directory, const char *path, int flags, bool is_now) {
+enum change { WRITTEN, CREATED, TOUCHED, DATED }; /* The last two have set its times: to "now", or to another time. */
+
+/* Gives a file the times that the shim would give it. */
+static void stamp(int directory, const char *path, int flags, enum change change) {
     struct stat status;
+    struct timespec times[2] = {{0, UTIME_OMIT}, file_time()};
     int file = *path ? open_path(directory, path, flags) : -1;
     const char *link = *path ? own_link_to(file) : link_to(directory);
     report_write(link);
-    if (in_request() && (is_now || !stat(link, &status))) {
-        struct timespec time = is_now ? file_time() : (struct timespec){status.st_mtime, status.st_mtim.tv_nsec / 1000 * 1000};
-        utimensat(AT_FDCWD, link, (struct timespec[]){{0, UTIME_OMIT}, time}, 0);
+    if (in_request() && (change == WRITTEN || !stat(link, &status))) {
+        if (change == DATED) times[1] = (struct timespec){status.st_mtime, status.st_mtim.tv_nsec / 1000 * 1000};
+        if (change == CREATED && (S_ISREG(status.st_mode) || S_ISDIR(status.st_mode))) choose_first_times(&status, times);
+        if (change >= TOUCHED) status.st_atim = caller->former_access, keep_mark(&status, times);
+        utimensat(AT_FDCWD, link, times, 0);
     }
     if (file >= 0) close(file);
 }
@@ -92,6 +99,12 @@ static bool find_status(int directory, const char *path, int flags, struct stat 
     int file = open_path(directory, path, flags);
     bool is_known = file >= 0 && !fstat(file, status);
     return close(file), is_known;
+}
+
+static enum verdict note_former_access(int directory, uint64_t path, int flags) {
+    struct stat status;
+    caller->former_access = find_status(directory, text_at(path), flags, &status) ? status.st_atim : (struct timespec){0};
+    return AMENDED;
 }
 
 static bool refuses_direct_rename(int from_directory, uint64_t from_address, int to_directory, uint64_t to_address) {
@@ -134,9 +147,8 @@ static void amend_statx(struct statx *given, int directory, const char *path, in
         .st_mode = given->stx_mode, .st_uid = given->stx_uid, .st_gid = given->stx_gid, .st_size = given->stx_size,
         .st_rdev = makedev(given->stx_rdev_major, given->stx_rdev_minor), .st_blksize = given->stx_blksize,
         .st_blocks = given->stx_blocks, .st_mtim = {given->stx_mtime.tv_sec, given->stx_mtime.tv_nsec},
-        .st_ctim = {given->stx_ctime.tv_sec, given->stx_ctime.tv_nsec}};
-    make_canonical(&status, directory, path, flags);
-    *given = as_statx(&status);
+        .st_ctim = {given->stx_ctime.tv_sec, given->stx_ctime.tv_nsec}, .st_atim = {given->stx_atime.tv_sec, given->stx_atime.tv_nsec}};
+    *given = canonical_statx(&status, directory, path, flags);
 }
 
 /* A directory is read at once. Its file offset then says which listing it has, and how far the caller is in that. */
@@ -222,8 +234,6 @@ static long bind_to_loopback(const struct user_regs_struct *call) {
 
 /* ---- Dispatch ---- */
 
-enum verdict { PASSED, CHANGED, AMENDED }; /* the last is left to `end_direct_call` */
-
 static enum verdict begin_direct_call(struct user_regs_struct *call) {
     struct sockaddr_storage to = {0};
     if (refuses_call(call)) return answer(call, -EROFS);
@@ -238,6 +248,9 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     case SYS_openat: return opening_changes(call->rdi, call->rsi, call->rdx) ? AMENDED : PASSED;
     case SYS_mmap: return call->rdx & PROT_WRITE && !(call->r10 & MAP_ANONYMOUS) ? AMENDED : PASSED;
     case SYS_unlink: case SYS_unlinkat: case SYS_mprotect: return PASSED;
+    case SYS_utime: case SYS_utimes: return note_former_access(AT_FDCWD, call->rdi, 0);
+    case SYS_futimesat: return note_former_access(call->rdi, call->rsi, 0);
+    case SYS_utimensat: return note_former_access(call->rdi, call->rsi, call->r10);
     case SYS_getdents64:
         if ((file = borrow(caller->process, call->rdi)) < 0) return answer(call, -errno);
         answer(call, list_directory(file, call->rdi, call->rsi, (uint32_t)call->rdx));
@@ -262,13 +275,13 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     if (call->orig_rax == SYS_bind && result == -EADDRINUSE) return bind_to_loopback(call);
     if (result < 0) return result;
     if (written_by(call) >= 0 && (result || call->orig_rax == SYS_ftruncate || call->orig_rax == SYS_fallocate))
-        stamp(written_by(call), "", 0, true);
+        stamp(written_by(call), "", 0, WRITTEN);
     switch (call->orig_rax) {
-    case SYS_open: stamp(result, "", 0, true), note_new_name(result, "", call->rsi & O_APPEND); break;
-    case SYS_openat: stamp(result, "", 0, true), note_new_name(result, "", call->rdx & O_APPEND); break;
-    case SYS_creat: stamp(result, "", 0, true), note_new_name(result, "", false); break;
-    case SYS_mkdir: tick_for_name(AT_FDCWD, text_at(call->rdi)); break;
-    case SYS_mkdirat: tick_for_name(call->rdi, text_at(call->rsi)); break;
+    case SYS_open: stamp(result, "", 0, CREATED), note_new_name(result, "", call->rsi & O_APPEND); break;
+    case SYS_openat: stamp(result, "", 0, CREATED), note_new_name(result, "", call->rdx & O_APPEND); break;
+    case SYS_creat: stamp(result, "", 0, CREATED), note_new_name(result, "", false); break;
+    case SYS_mkdir: stamp(AT_FDCWD, text_at(call->rdi), 0, CREATED), tick_for_name(AT_FDCWD, text_at(call->rdi)); break;
+    case SYS_mkdirat: stamp(call->rdi, text_at(call->rsi), 0, CREATED), tick_for_name(call->rdi, text_at(call->rsi)); break;
     case SYS_link: case SYS_symlink: note_new_name(AT_FDCWD, text_at(call->rsi), false); break;
     case SYS_symlinkat: note_new_name(call->rsi, text_at(call->rdx), false); break;
     case SYS_linkat: note_new_name(call->rdx, text_at(call->r10), false); break;
@@ -277,12 +290,12 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     case SYS_mmap:
         if (read_inner_link(link_to(call->r8), path)) note_other_mapping(call->r8, path), note_mapping(path);
         break;
-    case SYS_truncate: stamp(AT_FDCWD, text_at(call->rdi), 0, true); break;
-    case SYS_utime: case SYS_utimes: stamp(AT_FDCWD, text_at(call->rdi), 0, !call->rsi); break;
-    case SYS_futimesat: stamp(call->rdi, text_at(call->rsi), 0, !call->rdx); break;
+    case SYS_truncate: stamp(AT_FDCWD, text_at(call->rdi), 0, WRITTEN); break;
+    case SYS_utime: case SYS_utimes: stamp(AT_FDCWD, text_at(call->rdi), 0, call->rsi ? DATED : TOUCHED); break;
+    case SYS_futimesat: stamp(call->rdi, text_at(call->rsi), 0, call->rdx ? DATED : TOUCHED); break;
     case SYS_utimensat:
         if (call->rdx) read_memory(caller, call->rdx, times, sizeof times);
-        if (times[1].tv_nsec != UTIME_OMIT) stamp(call->rdi, text_at(call->rsi), call->r10, times[1].tv_nsec == UTIME_NOW);
+        stamp(call->rdi, text_at(call->rsi), call->r10, times[1].tv_nsec == UTIME_NOW ? TOUCHED : DATED);
         break;
     case SYS_fstat: AMEND(struct stat, call->rsi, make_canonical(value, call->rdi, "", 0)); break;
     case SYS_stat: AMEND(struct stat, call->rsi, make_canonical(value, AT_FDCWD, text_at(call->rdi), 0)); break;

@@ -54,10 +54,19 @@ static void change_files(void) {
     close(open("created", O_WRONLY | O_CREAT, 0644));
 }
 
+static void show_marks(void) {
+    struct stat status;
+    close(open("born", O_WRONLY | O_CREAT, 0644)), utimes("born", (struct timeval[]){{7}, {7}});
+    stat("born", &status), show_status("born", &status), unlink("born");
+    mkdir("dated", 0755), utimes("dated", (struct timeval[]){{7}, {8}});
+    stat("dated", &status), show_status("dated", &status), rmdir("dated");
+}
+
 static void show_files(void) {
     struct stat status;
     struct statx extended;
     struct statfs disk;
+    show_marks();
     stat("link", &status), show_status("stat", &status);
     lstat("link", &status), show_status("lstat", &status);
     fstat(open("write", O_RDONLY), &status), show_status("fstat", &status);

@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks.chaos.disk_faults import cut_off, plug_in_again
 from exec_wrapper.stores.files.edits import DIRECTORY, FILE, SYMLINK, Edit, Entry, encode_edit, encode_update
+from exec_wrapper.stores.files.times import as_mark, marked_ns
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import StoreError, StrayChange, UndoneChange, UnsupportedChange
 from tests.exec_wrapper.stores.contract import MakeSubject, StoreContract, content
@@ -107,6 +108,38 @@ def test_a_time_in_whole_microseconds_is_state(pair) -> None:
         os.utime(path, ns=(0, time_ns))
         assert replicate(*pair)
         assert (pair[1].root / "file").stat().st_mtime_ns == time_ns
+
+
+def test_the_time_of_a_directory_follows_only_changes_of_the_state(pair) -> None:
+    active, passive = pair
+
+    def seconds() -> set[tuple[float, float]]:
+        return {(marked_ns(status) / 1e9, status.st_mtime) for status in ((one.root / "inner").stat() for one in pair)}
+
+    active.store.request_time_us = lambda: 7_000_000 - 1
+    (active.root / "inner").mkdir()
+    replicate(*pair)
+    active.store.request_time_us = lambda: 8_000_000 - 1
+    for name in ("temporary", "excluded.lock"):
+        (active.root / "inner" / name).touch()
+        (active.root / "inner" / name).unlink()
+        assert (replicate(*pair), seconds()) == (b"", {(7, 7)})
+    (active.root / "inner/file").touch()
+    active.store.apply(active.store.capture().undo)
+    assert seconds() == {(7, 7)}
+    (active.root / "inner/file").touch()
+    replicate(*pair)
+    assert seconds() == {(8, 8)}
+    passive.store.take_state(active.store.snapshot_records())
+    assert seconds() == {(8, 8)}
+
+
+def test_the_birth_of_a_database_is_state_and_outlasts_reads_and_merges(pair) -> None:
+    (path := pair[0].root / "data").touch()
+    os.utime(path, ns=(as_mark(7 * 10**9), 0))
+    with kept_connection(path):
+        replicate(*pair)
+    assert [marked_ns((one.root / "data").stat()) for one in pair] == [7 * 10**9] * 2
 
 
 @pytest.mark.slow
