@@ -31,8 +31,8 @@ _POINTS_FACTOR = 4
 """A run that has this many times its points is cut even if the daemon has a job in hand."""
 _AHEAD_US_MAX = 3600 * 1_000_000
 """A daemon that is further ahead of the agreed time sees its clock set back."""
-_IDS_APART = 100
-"""The distance between the first process ids of two daemons."""
+_DAY_US, _LATE_DAYS_MAX = 86_400 * 1_000_000, 20
+"""libuv counts in 31 bits of milliseconds. After a wait that ends 25 days late, it waits for further weeks."""
 _DATABASE_PAUSE_S = 0.001
 _LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
 _SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
@@ -56,7 +56,9 @@ class Ending(NamedTuple):
 class KeptDaemon:
     """A daemon that is frozen except in `run`."""
 
-    def __init__(self, upkeep: Upkeep, number: int, group: Group, spawn: Spawn, time_us: int, budget: int) -> None:
+    def __init__(
+        self, upkeep: Upkeep, number: int, group: Group, spawn: Spawn, time_us: int, budget: int, skipped_ids: int
+    ) -> None:
         """Start the group with which the life ends. Raises `JobFailed`."""
         self._upkeep, self._shim, self._number = upkeep, upkeep.service.shim, number
         stores = upkeep.state.stores.values()
@@ -67,7 +69,7 @@ class KeptDaemon:
         root = upkeep.description.container.root if upkeep.description.container else ""
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
-        self._supervisor = Supervisor(program, self._shim.daemon_clocks, _IDS_APART * (number - 1), paths)
+        self._supervisor = Supervisor(program, self._shim.daemon_clocks, skipped_ids, paths)
         self._groups: list[Group] = []
         try:
             self._main = self.add(group, spawn)
@@ -150,6 +152,7 @@ class KeptDaemon:
         """
         supervisor, timeout_ns = self._supervisor, self._upkeep.description.request_timeout_ms * 1_000_000
         supervisor.watch(self._upkeep.service.awaited_processes())
+        self._advance_file_time()
         end_ns = supervisor.now_ns + (last_us - self.time_us) * 1000
         # Beyond `limit`, the run is cut at the next poll. Beyond `last_limit`, it is cut at any point.
         limit = self._point_count + (1 if stops and self.signal_us is None else self.budget)
@@ -226,6 +229,12 @@ class KeptDaemon:
         self._supervisor.skip_to(self._supervisor.now_ns + (time_us - self.time_us) * 1000)
         self._supervisor.halt()
         self.time_us = self._shim.time_us
+        self._advance_file_time()
+
+    def _advance_file_time(self) -> None:
+        """Let a kept server's files follow its waits. Its microseconds may differ, since timers may do so (J4)."""
+        if self._upkeep.description.keeps_server:
+            self._shim.advance_run_time(self.time_us // 1000 * 1000)
 
     def is_ahead(self, last_us: int) -> bool:
         """Return whether it must wait for the agreed time."""
@@ -254,9 +263,12 @@ class KeptDaemon:
         return any(info.parent in found for info in found.values())
 
     def follow_clock(self, now_us: int) -> None:
-        """Before a run, set the daemon's clock back if an operator has set the agreed time far back."""
+        """Before a run, set only the daemon's wall clock if an operator has set the agreed time far back or ahead."""
         if self.time_us > now_us + _AHEAD_US_MAX:
             self.time_us = now_us
+        elif now_us - self.time_us > _LATE_DAYS_MAX * _DAY_US:
+            due_us = self.time_us + max(self._supervisor.halt() - self._supervisor.now_ns, 0) // 1000
+            self.time_us += max((now_us - due_us) // _DAY_US - _LATE_DAYS_MAX, 0) * _DAY_US
 
     def _await_idle(self, limit: int, on_wait: Callable[[], None], await_server: Callable[[], None]) -> Report:
         """Let the daemon run until it exceeds `limit` points, exits, or can continue only at a later time."""

@@ -31,6 +31,7 @@ POINTS_FIRST, POINTS_MAX = 256, 4096
 _CRON_DELAY_US = 5 * SECOND_US // 2
 """Debian's cron wakes between 1 and 2 seconds after the full minute."""
 _CRON_STOP_US_MAX = 40 * SECOND_US
+_IDS_APART, _ID_RANGES, _ID_SHIFTS = 100, 12, 31
 _QUICK_US, _SLOW_US = SECOND_US // 2, 2 * SECOND_US
 
 
@@ -169,6 +170,15 @@ def may_stop_cron(now_us: int) -> bool:
 def may_walk(own_us: int, now_us: int, has_state_changed: bool) -> bool:
     """Return whether a daemon's timers fire at their exact times. Otherwise its clock leaps, and they are late (Z3)."""
     return not has_state_changed and now_us - own_us <= WALK_US_MAX
+
+
+def skipped_ids(life: Life, place: int, daemon_count: int) -> int:
+    """Return how many process ids a life leaves unused. `place` tells the daemons apart, and counts from 0.
+
+    Each life gets other ids than the last. A program would take its own stale pid file for that of a running copy.
+    """
+    rounds, turn = divmod(life.number // 2, max(_ID_RANGES // daemon_count, 2))
+    return _IDS_APART * (turn * daemon_count + place) + rounds % _ID_SHIFTS
 
 
 def first_budget(life: Life) -> int:

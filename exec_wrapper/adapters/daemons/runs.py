@@ -17,6 +17,7 @@ from exec_wrapper.adapters.daemons.backlog import Backlog
 from exec_wrapper.adapters.daemons.group import Group
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.daemons.rules import Life, Step
+from exec_wrapper.adapters.daemons.scratch import remove_temporary_files
 from exec_wrapper.adapters.errors import JobFailed, RequestFailed, RequestTimeout, StartFailed
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.processes import ServiceProcess
@@ -318,6 +319,8 @@ class Daemons:
     def start(self, name: str, life: Life, context: RequestContext) -> KeptDaemon:
         """Start the first process of a daemon. It is held until its first run."""
         self.kill(name)
+        if name == SERVER:
+            remove_temporary_files(self._upkeep.description)
         (number, spec, index), launcher = self._known[name], self._service.launcher
         launch = None if index is None else self._await_launch(index)
         container = self._service.container
@@ -333,10 +336,10 @@ class Daemons:
 
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         detaches = bool(container and index is not None and container.spec.lasting[index].detaches)
-        budget = rules.first_budget(life)
+        budget, skipped_ids = rules.first_budget(life), rules.skipped_ids(life, number - 1, len(self._known))
         group = Group(spec, detaches, self._application if name == SERVER else ())
         try:
-            self._kept[name] = KeptDaemon(self._upkeep, number, group, spawn, time_us, budget)
+            self._kept[name] = KeptDaemon(self._upkeep, number, group, spawn, time_us, budget, skipped_ids)
         except StartFailed as error:
             raise JobFailed(str(error)) from error
         return self._kept[name]

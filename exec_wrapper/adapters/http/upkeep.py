@@ -111,7 +111,7 @@ class Upkeep:
         self._file_stores = [store for store in self.state.stores.values() if isinstance(store, FileStore)]
         self.service = Service(description, serves=True)
         for store in self._file_stores:
-            store.write_log = self.service.shim
+            store.write_log, store.request_time_us = self.service.shim, self.service.shim.file_time_us
         for other in self.state.stores.values():
             if hasattr(other, "command_count"):  # Not every image can import that store's driver.
                 other.command_count = self.service.shim.command_count

@@ -350,7 +350,7 @@ class Shim:
         finally:
             self._page.generation = 0
             if self._page.mapping_count and self.access == READ_WRITE:
-                self.stamp_mapped_writes(self._page.run_time_us if self._page.daemon else self._page.start_time_us)
+                self.stamp_mapped_writes(self.file_time_us())
             if self._page.foreign_count and self.access == READ_WRITE:
                 files = self._page.foreign_files[: self._page.foreign_count]
                 # Two threads may have listed a file at once. The shim then keeps the first entry up to date.
@@ -385,9 +385,17 @@ class Shim:
         """The time of the open request. Ticks advance it, and so does a daemon's supervisor."""
         return int(self._page.time_us)
 
+    def file_time_us(self) -> int:
+        """Return the time of the files that the last request has written."""
+        return int(self._page.run_time_us if self._page.daemon else self._page.start_time_us)
+
     def set_run_time(self, timestamp_us: int) -> None:
         """Give this time to the files that a daemon writes."""
         self._page.run_time_us = timestamp_us
+
+    def advance_run_time(self, timestamp_us: int) -> None:
+        """Like `set_run_time`, unless that time is later already."""
+        self._page.run_time_us = max(self._page.run_time_us, timestamp_us)
 
     def name_daemon(self, number: int, holds_pops: bool = False) -> None:
         """Say which daemon runs in the open request, counted from 1, and whether Redis is to give it no further job."""
