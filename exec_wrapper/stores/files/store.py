@@ -45,7 +45,7 @@ from exec_wrapper.stores.files.sqlite_logs import (
     merge_log,
     plan_merge,
 )
-from exec_wrapper.stores.files.times import is_stamped, keeps_microseconds, marked_ns, set_directory_time, set_modified
+from exec_wrapper.stores.files.times import is_stamped, keeps_times, marked_ns, set_directory_time, set_modified
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, content_edits
 from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.stores.files.written import TRACKED_BYTES_MIN, WriteLog, Writes, WrittenBlocks
@@ -118,9 +118,10 @@ class FileStore:
             raise StoreError(f"store {self.name!r}: {root} overlaps the wrapper's own directory {shadow}")
         with self._reporting():
             self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
-            if not keeps_microseconds(self._tree.root):
+            if not keeps_times(self._tree.root):
                 raise StoreError(
-                    f"store {self.name!r}: the file system of {root} keeps only whole seconds; use another"
+                    f"store {self.name!r}: the file system of {root} keeps only whole seconds, or no times after 2038; "
+                    "use another"
                 )
             empty_shadow = Shadow(self._shadow_directory)
             watch = FileWatch(self._tree, self._file_watches_max)

@@ -57,13 +57,13 @@ def set_directory_time(path: bytes, time_ns: int | None = None) -> None:
         os.utime(path, ns=(as_mark(time_ns), time_ns or status.st_mtime_ns), follow_symlinks=False)
 
 
-def keeps_microseconds(directory: Path) -> bool:
-    """Return whether the file system of a directory can store a stamp."""
-    before = directory.stat()
-    if before.st_ctime_ns % 10**9:
-        return True
-    os.utime(directory, ns=(before.st_atime_ns, before.st_mtime_ns + 1000))
-    return directory.stat().st_mtime_ns != before.st_mtime_ns
+def keeps_times(directory: Path) -> bool:
+    """Return whether the file system of a directory can store a stamp and a mark."""
+    before, mark_ns = directory.stat(), as_mark(_SECOND_NS + 1000)
+    os.utime(directory, ns=(mark_ns, before.st_mtime_ns))
+    is_kept = directory.stat().st_atime_ns == mark_ns
+    os.utime(directory, ns=(before.st_atime_ns, before.st_mtime_ns))
+    return is_kept
 
 
 class LatestStamps:
