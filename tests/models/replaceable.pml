@@ -1,22 +1,23 @@
 /* A replaceable server on two active and two passive domains, with undone requests and takeovers.
  *
  * It follows exec_wrapper/adapters/http/upkeep.py and late_work.py. Each step is one decided request, or something that
- * a domain does while it is idle. A request on which the active domains differ is undone.
+ * a domain does while it is idle. A request is undone if it fails, or if a domain has lied.
  *
  * The server reads a counter at its start. Each request adds 1 in memory, saves the sum, and replies with it. With
  * RESERVES, each start also takes the next number from the store, and uses it for as long as it runs. With TIMER, a
  * request may leave its save to a timer.
  *
  * Invariant: Every reply is the number of acknowledged requests, and the store has that number. A server's own number is
- * in the store, and no earlier server has used it in an acknowledged request.
+ * in the store, and no earlier server has used it in an acknowledged request. The active domains never differ.
  * Bounds: four acknowledged requests, two undone ones, and three takeovers.
  * Covers: W5, W6, W7
  *
  * Holds (quick): RESERVES TIMER
  * Holds (long): TIMER
- * Fails (quick): WITHOUT_KILL_AT_UPDATE -- W5: two domains that have taken over agree on an old sum
+ * Fails (quick): WITHOUT_KILL_AT_UPDATE -- W5: a domain that has taken over has an old sum
  * Fails (long): WITHOUT_KILL_AT_UNDO -- W5: the server counts a request that was undone
  * Fails (long): RESERVES WITHOUT_ORDERED_START -- W6: the next server takes the same number
+ * Fails (long): RESERVES WITHOUT_KILL_AFTER_START -- W6: a domain that takes over differs from the other
  * Fails (long): TIMER WITHOUT_WAIT -- W7: an acknowledged request is not in the store
  */
 
@@ -87,12 +88,25 @@ inline acknowledge() {
 #endif
 }
 
+inline end_ordered_start(d) {
+#ifndef WITHOUT_KILL_AFTER_START
+    if
+    :: is_ordered[d] -> kill(d); is_ordered[d] = false
+    :: else
+    fi
+#else
+    skip
+#endif
+}
+
 inline request(saves, is_kept) {
     execute(a, saves); execute(b, saves);
+    assert(memory[a] == memory[b] && number[a] == number[b] && taken[a] == taken[b]);
     if
-    :: is_kept && memory[a] == memory[b] && number[a] == number[b] && taken[a] == taken[b] -> acknowledge()
+    :: is_kept -> acknowledge()
     :: else -> undo()
-    fi
+    fi;
+    end_ordered_start(a); end_ordered_start(b)
 }
 
 active proctype cell() {
