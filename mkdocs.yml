@@ -194,6 +194,7 @@ nav:
       - Formats:
           - internals/formats/files.md
           - internals/formats/state-files.md
+          - internals/formats/file-stores.md
           - internals/formats/nfs-rows.md
           - internals/formats/records.md
           - internals/formats/archive.md

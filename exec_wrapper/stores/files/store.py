@@ -76,7 +76,7 @@ class _Difference(NamedTuple):
 
 
 class FileStore:
-    """A `Store` over one directory. The directory's own mode and owner are not state."""
+    """A `Store` over one directory. The directory's own mode, owner and time are not state."""
 
     def __init__(
         self,
@@ -120,8 +120,8 @@ class FileStore:
             self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
             if not keeps_times(self._tree.root):
                 raise StoreError(
-                    f"store {self.name!r}: the file system of {root} keeps only whole seconds, or no times after 2038; "
-                    "use another"
+                    f"store {self.name!r}: the file system of {root} keeps only whole seconds, keeps no times after "
+                    "2038, or is mounted with strictatime; use another"
                 )
             empty_shadow = Shadow(self._shadow_directory)
             watch = FileWatch(self._tree, self._file_watches_max)
@@ -153,9 +153,10 @@ class FileStore:
             UndoneChange: the change cannot be represented, and has been undone.
         """
         doubts = self._take_doubts()
-        if not doubts:
-            return _NO_CHANGE
         with self._reporting():
+            set_directory_time(self._tree.absolute(b""), 0)  # It is no state, so a new replica could not show it.
+            if not doubts:
+                return _NO_CHANGE
             difference = self._compare(doubts)
             return self._accept(difference) if difference.entries else _NO_CHANGE
 

@@ -58,9 +58,10 @@ def set_directory_time(path: bytes, time_ns: int | None = None) -> None:
 
 
 def keeps_times(directory: Path) -> bool:
-    """Return whether the file system of a directory can store a stamp and a mark."""
+    """Return whether the file system of a directory can store a stamp and a mark, and a read leaves the mark."""
     before, mark_ns = directory.stat(), as_mark(_SECOND_NS + 1000)
     os.utime(directory, ns=(mark_ns, before.st_mtime_ns))
+    any(directory.iterdir())
     is_kept = directory.stat().st_atime_ns == mark_ns
     os.utime(directory, ns=(before.st_atime_ns, before.st_mtime_ns))
     return is_kept

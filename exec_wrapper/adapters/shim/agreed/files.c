@@ -117,16 +117,27 @@ static struct timespec marked_time(const struct stat *real) {
 
 static int64_t in_us(struct timespec time) { return time.tv_sec * 1000000 + time.tv_nsec / 1000; }
 
+/* A file that is dated after its mark gets none, because the kernel would overwrite it at the next read. */
+static struct timespec lasting_mark(struct timespec mark, struct timespec modified) {
+    return modified.tv_sec < mark.tv_sec ? mark : (struct timespec){0};
+}
+
 /* Completes the `times` that a file is to get, given its status before the call. Only a request may call this. */
 static void keep_mark(const struct stat *real, struct timespec times[2]) {
-    if (S_ISDIR(real->st_mode) && times[1].tv_nsec != UTIME_OMIT) times[0] = as_mark(times[1]);
-    else if (is_marked(real)) times[0] = real->st_atim;
+    bool is_dated = times[1].tv_nsec != UTIME_OMIT;
+    if (S_ISDIR(real->st_mode) && is_dated) times[0] = as_mark(times[1]);
+    else times[0] = is_marked(real) ? lasting_mark(real->st_atim, is_dated ? times[1] : real->st_mtim) : (struct timespec){0};
 }
 
 /* Sets the `times` for a file that a request has created or emptied, or for a directory that it has made. */
 static void choose_first_times(const struct stat *real, struct timespec times[2]) {
     times[1] = file_time(), times[0] = as_mark(times[1]);
-    keep_mark(real, times);
+    if (is_marked(real)) keep_mark(real, times);
+}
+
+/* Sets the `times` for a file that `is_born_by_renaming`. */
+static void choose_new_birth(const struct stat *real, struct timespec times[2]) {
+    times[0] = lasting_mark(as_mark(file_time()), real->st_mtim), times[1] = (struct timespec){0, UTIME_OMIT};
 }
 
 static void make_canonical(struct stat *status, int directory, const char *path, int flags) {

@@ -150,6 +150,14 @@ static bool is_older_log(int directory, const char *path) {
            is_guarded(resolved) && is_named_like_log(resolved) && !is_listed_as_new(resolved);
 }
 
+/* Call this before a file is renamed. Outside the stores, it may be older on one replica than on another. */
+static bool is_born_by_renaming(int directory, const char *path) {
+    struct stat status;
+    char resolved[PATH_MAX];
+    return is_guarded_caller() && find_status(directory, path, AT_SYMLINK_NOFOLLOW, &status) && S_ISREG(status.st_mode) &&
+           resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved) && !is_in_store(resolved);
+}
+
 /* ---- Mappings ---- */
 
 /* SQLite, LMDB and Berkeley DB map these even if they only read. */

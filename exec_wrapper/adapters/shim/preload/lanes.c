@@ -203,10 +203,18 @@ static long checked_new_directory(long result, int directory, long path) {
 OVERRIDE(mkdir, DIRECTORY_IN_A) OVERRIDE(mkdirat, DIRECTORY_IN_A_B) OVERRIDE(symlink, NAME_IN_B) OVERRIDE(symlinkat, NAME_IN_B_C)
 OVERRIDE(linkat, NAME_IN_C_D)
 
+static long checked_rename(long result, int directory, long path, bool is_log, bool is_born) {
+    struct stat real;
+    struct timespec times[2];
+    if (result >= 0 && is_born && find_status(directory, (const char *)path, AT_SYMLINK_NOFOLLOW, &real))
+        choose_new_birth(&real, times), REAL(syscall)(SYS_utimensat, directory, path, times, AT_SYMLINK_NOFOLLOW);
+    return checked_new_name(result, directory, path, is_log);
+}
+
 #define RENAMED(call, from_directory, from, to_directory, to) ({ \
-    bool is_log = is_older_log(from_directory, (char *)from); \
+    bool is_log = is_older_log(from_directory, (char *)from), is_born = is_born_by_renaming(from_directory, (char *)from); \
     refuses_rename(from_directory, (char *)from, to_directory, (char *)to) ? READ_ONLY_FAILURE \
-                                                                           : checked_new_name(call, to_directory, to, is_log); })
+                                                                           : checked_rename(call, to_directory, to, is_log, is_born); })
 #define RENAMED_A_B(call) RENAMED(call, AT_FDCWD, a, AT_FDCWD, b)
 #define RENAMED_A_TO_D(call) RENAMED(call, a, b, c, d)
 OVERRIDE(rename, RENAMED_A_B) OVERRIDE(renameat, RENAMED_A_TO_D) OVERRIDE(renameat2, RENAMED_A_TO_D)

@@ -57,7 +57,7 @@ static void report_write(const char *link) {
     __atomic_store_n(&page->stray_pid, caller->process, __ATOMIC_SEQ_CST);
 }
 
-enum change { WRITTEN, CREATED, TOUCHED, DATED }; /* The last two have set its times: to "now", or to another time. */
+enum change { WRITTEN, CREATED, REBORN, TOUCHED, DATED }; /* The last two have set its times: to "now", or to another time. */
 
 /* Gives a file the times that the shim would give it. */
 static void stamp(int directory, const char *path, int flags, enum change change) {
@@ -69,6 +69,7 @@ static void stamp(int directory, const char *path, int flags, enum change change
     if (in_request() && (change == WRITTEN || !stat(link, &status))) {
         if (change == DATED) times[1] = (struct timespec){status.st_mtime, status.st_mtim.tv_nsec / 1000 * 1000};
         if (change == CREATED && (S_ISREG(status.st_mode) || S_ISDIR(status.st_mode))) choose_first_times(&status, times);
+        if (change == REBORN) choose_new_birth(&status, times);
         if (change >= TOUCHED) status.st_atim = caller->former_access, keep_mark(&status, times);
         utimensat(AT_FDCWD, link, times, 0);
     }
@@ -139,6 +140,11 @@ static bool refuses_direct_protection(const struct user_regs_struct *call) {
 static void note_new_name(int directory, const char *path, bool may_be_log) {
     note_new_file(directory, path, may_be_log);
     tick_for_name(directory, path);
+}
+
+static void end_rename(int directory, const char *path) {
+    if (caller->renews_birth) stamp(directory, path, AT_SYMLINK_NOFOLLOW, REBORN);
+    note_new_name(directory, path, caller->renames_log);
 }
 
 static void amend_statx(struct statx *given, int directory, const char *path, int flags) {
@@ -248,6 +254,8 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     case SYS_openat: return opening_changes(call->rdi, call->rsi, call->rdx) ? AMENDED : PASSED;
     case SYS_mmap: return call->rdx & PROT_WRITE && !(call->r10 & MAP_ANONYMOUS) ? AMENDED : PASSED;
     case SYS_unlink: case SYS_unlinkat: case SYS_mprotect: return PASSED;
+    case SYS_rename: return caller->renews_birth = is_born_by_renaming(AT_FDCWD, text_at(call->rdi)), AMENDED;
+    case SYS_renameat: case SYS_renameat2: return caller->renews_birth = is_born_by_renaming(call->rdi, text_at(call->rsi)), AMENDED;
     case SYS_utime: case SYS_utimes: return note_former_access(AT_FDCWD, call->rdi, 0);
     case SYS_futimesat: return note_former_access(call->rdi, call->rsi, 0);
     case SYS_utimensat: return note_former_access(call->rdi, call->rsi, call->r10);
@@ -285,8 +293,8 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     case SYS_link: case SYS_symlink: note_new_name(AT_FDCWD, text_at(call->rsi), false); break;
     case SYS_symlinkat: note_new_name(call->rsi, text_at(call->rdx), false); break;
     case SYS_linkat: note_new_name(call->rdx, text_at(call->r10), false); break;
-    case SYS_rename: note_new_name(AT_FDCWD, text_at(call->rsi), caller->renames_log); break;
-    case SYS_renameat: case SYS_renameat2: note_new_name(call->rdx, text_at(call->r10), caller->renames_log); break;
+    case SYS_rename: end_rename(AT_FDCWD, text_at(call->rsi)); break;
+    case SYS_renameat: case SYS_renameat2: end_rename(call->rdx, text_at(call->r10)); break;
     case SYS_mmap:
         if (read_inner_link(link_to(call->r8), path)) note_other_mapping(call->r8, path), note_mapping(path);
         break;

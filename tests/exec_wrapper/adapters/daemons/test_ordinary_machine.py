@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.protocol.description import StoreSpec
 from exec_wrapper.protocol.operator_requests import RESTART, RUN
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, order
 from tests.exec_wrapper.adapters.daemons.test_server import ask, begin
@@ -68,14 +69,16 @@ def test_a_start_finds_no_temporary_file_of_an_earlier_life(cell: DaemonCell) ->
     def with_scratch(kept):
         (scratch := Path(kept.run_directory).with_name("tmp")).mkdir()
         (scratch / "of the image").touch()
-        return replace(
-            kept, scratch_directories=[str(scratch)], environment=kept.environment | {"TMPDIR": str(scratch)}
-        )
+        (scratch / "state").touch()
+        stores = [*kept.stores, StoreSpec("files", "single", {"path": f"{scratch}/state", "is_file": True})]
+        environment = kept.environment | {"TMPDIR": str(scratch)}
+        return replace(kept, scratch_directories=[str(scratch)], environment=environment, stores=stores)
 
     begin(cell, codes=["os.chdir(os.environ['TMPDIR'])"] * 2, change=with_scratch)
     ask(cell, "os.mkdir('cache') or Path('cache/page').touch() or Path('count').touch()")
+    ask(cell, "os.unlink('state') or Path('state').touch()")
     assert order(cell, RESTART) == 200
-    assert ask(cell, "os.listdir()") == ["of the image"]
+    assert ask(cell, "os.listdir()") == ["of the image", "state"]
 
 
 @pytest.mark.needs("node")
@@ -96,3 +99,24 @@ def test_a_timer_of_node_fires_after_a_leap_of_a_month(cell: DaemonCell) -> None
         assert order(cell, RUN) == 200
         assert len(cell.updates) == update_count + 1
         assert ask(cell, "") == (count, pytest.approx(cell.now_us / 1000, abs=1000))
+
+
+def test_a_state_directory_itself_has_the_time_that_a_new_replica_would_show(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "os.utime(DATA, (5, 5))")
+    assert ask(cell, "round(time.time() - DATA.stat().st_mtime)") == 0
+
+
+def test_a_snapshot_does_not_change_a_file_that_is_dated_centuries_ahead(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "SAVED.write_text('a')")
+    for times in ((0, 9_999_999_999), (5e9, 5e9)):
+        ask(cell, f"os.utime(SAVED, {times}) or notes.append(SAVED.stat().st_ino)")
+        assert cell.active[0].state() == cell.active[0].state()
+        assert ask(cell, "SAVED.stat().st_ino == notes[-1], SAVED.stat().st_mtime") == (True, times[1])
+
+
+def test_a_file_that_enters_the_state_is_equal_although_only_one_replica_had_it_before(cell: DaemonCell) -> None:
+    begin(cell, codes=[f"UPLOAD, is_older = DATA.parent / 'cache', {is_older}" for is_older in (True, False)])
+    ask(cell, "UPLOAD.mkdir() or is_older and (UPLOAD / 'a').touch() or 0")
+    ask(cell, "(UPLOAD / 'a').write_text('a') and (UPLOAD / 'a').rename(SAVED).name")

@@ -57,7 +57,10 @@ static void change_files(void) {
 static void show_marks(void) {
     struct stat status;
     close(open("born", O_WRONLY | O_CREAT, 0644)), utimes("born", (struct timeval[]){{7}, {7}});
-    stat("born", &status), show_status("born", &status), unlink("born");
+    stat("born", &status), show_status("born", &status);
+    utimes("born", (struct timeval[]){{5000000000}, {9999999999}}), stat("born", &status), show_status("centuries", &status);
+    utimes("born", (struct timeval[]){{7}, {7}}), rename("born", "moved"), stat("moved", &status), show_status("moved", &status);
+    unlink("moved");
     mkdir("dated", 0755), utimes("dated", (struct timeval[]){{7}, {8}});
     stat("dated", &status), show_status("dated", &status), rmdir("dated");
 }

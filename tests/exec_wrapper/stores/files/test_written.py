@@ -186,6 +186,8 @@ def mounted(kind: str, disk: Path) -> Iterator[Path]:
     arguments = ["--bind", disk / "upper"]
     if kind == "tmpfs":
         arguments = ["-t", kind, kind]
+    elif kind == "strictatime":
+        arguments = ["-t", "tmpfs", "-o", kind, "tmpfs"]
     elif kind == "overlay":
         arguments = ["-t", kind, kind, "-o", f"lowerdir={disk}/lower,upperdir={disk}/upper,workdir={disk}/work"]
     elif kind == "whole seconds":
@@ -316,8 +318,9 @@ def test_generated_writes_give_the_updates_of_a_full_comparison(disk, tmp_path, 
             assert min(history.counts["partial"], history.counts["full"]) > 80, history.counts
 
 
-def test_a_disk_that_keeps_only_whole_seconds_is_refused(disk, tmp_path) -> None:
-    with mounted("whole seconds", disk) as top, pytest.raises(StoreError, match="keeps only whole seconds"):
+@pytest.mark.parametrize("kind", ["whole seconds", "strictatime"])
+def test_a_disk_that_does_not_keep_times_is_refused(disk, tmp_path, kind: str) -> None:
+    with mounted(kind, disk) as top, pytest.raises(StoreError, match=kind):
         FileStore("files", top, tmp_path / "shadow").open()
 
 
