@@ -129,15 +129,23 @@ static void keep_mark(const struct stat *real, struct timespec times[2]) {
     else times[0] = is_marked(real) ? lasting_mark(real->st_atim, is_dated ? times[1] : real->st_mtim) : (struct timespec){0};
 }
 
-/* Sets the `times` for a file that a request has created or emptied, or for a directory that it has made. */
-static void choose_first_times(const struct stat *real, struct timespec times[2]) {
-    times[1] = file_time(), times[0] = as_mark(times[1]);
-    if (is_marked(real)) keep_mark(real, times);
-}
+/* Sets the `times` for a file or directory that a request has created. */
+static void choose_first_times(struct timespec times[2]) { times[1] = file_time(), times[0] = as_mark(times[1]); }
 
-/* Sets the `times` for a file that `is_born_by_renaming`. */
-static void choose_new_birth(const struct stat *real, struct timespec times[2]) {
-    times[0] = lasting_mark(as_mark(file_time()), real->st_mtim), times[1] = (struct timespec){0, UTIME_OMIT};
+/* Gives a new birth to a file, or to each file below a directory. The arguments are this process's own, as for
+ * fstatat(2). This allocates no memory. */
+static void renew_births(int directory, const char *path, int flags) {
+    struct stat real;
+    _Alignas(struct dirent) char entries[2 * sizeof(struct dirent)];
+    if (syscall(SYS_newfstatat, directory, path, &real, flags)) return;
+    struct timespec times[2] = {lasting_mark(as_mark(file_time()), real.st_mtim), {0, UTIME_OMIT}};
+    if (S_ISREG(real.st_mode) && in_us(real.st_atim) != in_us(times[0])) syscall(SYS_utimensat, directory, path, times, flags);
+    int inner = S_ISDIR(real.st_mode) ? syscall(SYS_openat, directory, path, O_DIRECTORY | O_CLOEXEC | (flags ? O_NOFOLLOW : 0)) : -1;
+    if (inner < 0) return;
+    for (long size; (size = syscall(SYS_getdents64, inner, entries, sizeof entries)) > 0;)
+        for (struct dirent *entry = (void *)entries; (char *)entry < entries + size; entry = (void *)entry + entry->d_reclen)
+            if (strcmp(entry->d_name, ".") && strcmp(entry->d_name, "..")) renew_births(inner, entry->d_name, AT_SYMLINK_NOFOLLOW);
+    syscall(SYS_close, inner);
 }
 
 static void make_canonical(struct stat *status, int directory, const char *path, int flags) {

@@ -6,6 +6,7 @@
  */
 
 #define NEW_PATH_BYTES_MAX 1024 /* The list keeps this much in reserve, for the path that fills it. */
+#define EXCHANGES 2 /* RENAME_EXCHANGE, which older C libraries lack */
 #define MAPPED_BITS (8 * sizeof page->mapped_inodes)
 
 /* Whether the caller works for a request, and is no database. */
@@ -150,12 +151,23 @@ static bool is_older_log(int directory, const char *path) {
            is_guarded(resolved) && is_named_like_log(resolved) && !is_listed_as_new(resolved);
 }
 
-/* Call this before a file is renamed. Outside the stores, it may be older on one replica than on another. */
-static bool is_born_by_renaming(int directory, const char *path) {
-    struct stat status;
+/* Outside the stores, a file may be older on one replica than on another. So one that a request moves or links from
+ * there into a store needs `renew_births`. The arguments are as for `resolve_path`. */
+enum place { UNKNOWN_PLACE, INSIDE_STORES, OUTSIDE_STORES };
+
+static enum place place_of(int directory, const char *path, int flags) {
     char resolved[PATH_MAX];
-    return is_guarded_caller() && find_status(directory, path, AT_SYMLINK_NOFOLLOW, &status) && S_ISREG(status.st_mode) &&
-           resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved) && !is_in_store(resolved);
+    if (!is_guarded_caller() || !resolve_path(directory, path, flags, resolved)) return UNKNOWN_PLACE;
+    return is_in_store(resolved) ? INSIDE_STORES : OUTSIDE_STORES;
+}
+
+/* Takes the flags of linkat(2). */
+static enum place place_of_linked(int directory, const char *path, int flags) {
+    return place_of(directory, path, flags & AT_SYMLINK_FOLLOW ? 0 : AT_SYMLINK_NOFOLLOW);
+}
+
+static bool has_entered(enum place former, int directory, const char *path) {
+    return former == OUTSIDE_STORES && place_of(directory, path, AT_SYMLINK_NOFOLLOW) == INSIDE_STORES;
 }
 
 /* ---- Mappings ---- */

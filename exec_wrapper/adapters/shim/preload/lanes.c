@@ -199,25 +199,34 @@ static long checked_new_directory(long result, int directory, long path) {
 #define NAME_IN_B(result) checked_new_name(result, AT_FDCWD, b, false)
 #define DIRECTORY_IN_A_B(result) checked_new_directory(result, a, b)
 #define NAME_IN_B_C(result) checked_new_name(result, b, c, false)
-#define NAME_IN_C_D(result) checked_new_name(result, c, d, false)
 OVERRIDE(mkdir, DIRECTORY_IN_A) OVERRIDE(mkdirat, DIRECTORY_IN_A_B) OVERRIDE(symlink, NAME_IN_B) OVERRIDE(symlinkat, NAME_IN_B_C)
-OVERRIDE(linkat, NAME_IN_C_D)
 
-static long checked_rename(long result, int directory, long path, bool is_log, bool is_born) {
-    struct stat real;
-    struct timespec times[2];
-    if (result >= 0 && is_born && find_status(directory, (const char *)path, AT_SYMLINK_NOFOLLOW, &real))
-        choose_new_birth(&real, times), REAL(syscall)(SYS_utimensat, directory, path, times, AT_SYMLINK_NOFOLLOW);
-    return checked_new_name(result, directory, path, is_log);
+static void note_arrival(enum place former, int directory, long path) {
+    int saved = errno;
+    if (has_entered(former, directory, (char *)path)) renew_births(directory, (char *)path, AT_SYMLINK_NOFOLLOW);
+    errno = saved;
 }
 
-#define RENAMED(call, from_directory, from, to_directory, to) ({ \
-    bool is_log = is_older_log(from_directory, (char *)from), is_born = is_born_by_renaming(from_directory, (char *)from); \
-    refuses_rename(from_directory, (char *)from, to_directory, (char *)to) ? READ_ONLY_FAILURE \
-                                                                           : checked_rename(call, to_directory, to, is_log, is_born); })
-#define RENAMED_A_B(call) RENAMED(call, AT_FDCWD, a, AT_FDCWD, b)
-#define RENAMED_A_TO_D(call) RENAMED(call, a, b, c, d)
-OVERRIDE(rename, RENAMED_A_B) OVERRIDE(renameat, RENAMED_A_TO_D) OVERRIDE(renameat2, RENAMED_A_TO_D)
+#define LINKED(call, from_directory, from, to_directory, to, flags) ({ \
+    enum place former = place_of_linked(from_directory, (char *)from, flags); \
+    long result = call; \
+    if (!result) note_arrival(former, to_directory, to); \
+    checked_new_name(result, to_directory, to, false); })
+#define LINKED_A_TO_E(call) LINKED(call, a, b, c, d, e)
+OVERRIDE(linkat, LINKED_A_TO_E)
+
+#define RENAMED(call, from_directory, from, to_directory, to, flags) ({ \
+    if (refuses_rename(from_directory, (char *)from, to_directory, (char *)to)) return READ_ONLY_FAILURE; \
+    bool is_log = is_older_log(from_directory, (char *)from); \
+    enum place former = place_of(from_directory, (char *)from, AT_SYMLINK_NOFOLLOW); \
+    long result = call; \
+    if (!result) note_arrival(former, to_directory, to); \
+    if (!result && flags & EXCHANGES) note_arrival(place_of(to_directory, (char *)to, AT_SYMLINK_NOFOLLOW), from_directory, from); \
+    checked_new_name(result, to_directory, to, is_log); })
+#define RENAMED_A_B(call) RENAMED(call, AT_FDCWD, a, AT_FDCWD, b, 0)
+#define RENAMED_A_TO_D(call) RENAMED(call, a, b, c, d, 0)
+#define RENAMED_A_TO_E(call) RENAMED(call, a, b, c, d, e)
+OVERRIDE(rename, RENAMED_A_B) OVERRIDE(renameat, RENAMED_A_TO_D) OVERRIDE(renameat2, RENAMED_A_TO_E)
 
 CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
@@ -256,5 +265,5 @@ static int open_sqlite_for_reading(int directory, const char *path, int flags) {
  * a local repository. After this error, it copies or renames instead, except with --local. */
 int link(const char *from, const char *to) {
     if (in_application() && !strcmp(program_name, "git")) return errno = EXDEV, -1;
-    return checked_new_name(REAL(link)(from, to), AT_FDCWD, (long)to, false);
+    return LINKED(REAL(link)(from, to), AT_FDCWD, from, AT_FDCWD, (long)to, 0);
 }

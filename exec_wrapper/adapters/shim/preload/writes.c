@@ -14,13 +14,11 @@ static void stamp(int fd) {
     errno = saved;
 }
 
-/* Call this instead after the file was created or emptied. */
-static void stamp_new_file(int fd) {
-    struct stat real;
+/* Call this instead after the file was created or emptied. A birth would change the inode number of an older file. */
+static void stamp_opened(int fd, bool is_new) {
     struct timespec times[2];
     int saved = errno;
-    bool is_file = in_application() && !REAL(syscall)(SYS_fstat, fd, &real) && S_ISREG(real.st_mode);
-    if (is_file && !is_marked(&real)) choose_first_times(&real, times), REAL(futimens)(fd, times);
+    if (is_new && in_application()) choose_first_times(times), REAL(futimens)(fd, times);
     errno = saved;
     stamp(fd);
 }
@@ -154,11 +152,12 @@ static bool is_missing(int directory, const char *path) {
 
 static int open_stamped(int directory, const char *path, int flags, mode_t mode) {
     if (refuses_open(directory, path, flags)) return READ_ONLY_FAILURE;
-    bool changes = is_application() && (flags & O_TRUNC || (flags & O_CREAT && is_missing(directory, path)));
+    bool is_new = is_application() && flags & O_CREAT && is_missing(directory, path);
+    bool changes = is_new || (is_application() && flags & O_TRUNC);
     int fd = REAL(openat)(directory, path, flags, mode);
     if (fd < 0 && errno == EROFS && is_restricted() && (flags & (O_ACCMODE | O_TRUNC)) == O_RDWR)
         fd = open_sqlite_for_reading(directory, path, flags);
-    if (changes && fd >= 0) stamp_new_file(fd), note_new_name(fd, "", flags & O_APPEND);
+    if (changes && fd >= 0) stamp_opened(fd, is_new), note_new_name(fd, "", flags & O_APPEND);
     return checked(fd);
 }
 
@@ -187,9 +186,9 @@ ALIAS(freopen64, freopen)
 FILE *fopen(const char *path, const char *mode) {
     if (!is_application() && !in_request()) return checked_stream(REAL(fopen)(path, mode));
     if (refuses_stream(path, mode)) return NULL;
-    bool changes = mode[0] == 'w' || (mode[0] == 'a' && is_missing(AT_FDCWD, path));
+    bool is_new = mode[0] != 'r' && is_missing(AT_FDCWD, path), changes = is_new || mode[0] == 'w';
     FILE *file = checked_stream(REAL(fopen)(path, mode));
-    if (file && changes) stamp_new_file(fileno(file)), note_new_name(fileno(file), "", mode[0] == 'a');
+    if (file && changes) stamp_opened(fileno(file), is_new), note_new_name(fileno(file), "", mode[0] == 'a');
     if (!file || mode[0] != 'r' || !in_request() || !is_random_device(fileno(file))) return file;
     REAL(fclose)(file);
     return fopencookie(NULL, "r", (cookie_io_functions_t){.read = read_random_stream});

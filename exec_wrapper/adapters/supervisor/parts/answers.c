@@ -57,7 +57,8 @@ static void report_write(const char *link) {
     __atomic_store_n(&page->stray_pid, caller->process, __ATOMIC_SEQ_CST);
 }
 
-enum change { WRITTEN, CREATED, REBORN, TOUCHED, DATED }; /* The last two have set its times: to "now", or to another time. */
+/* The last three have set times: that of modification to "now" or to another time, or at most that of access. */
+enum change { WRITTEN, CREATED, TOUCHED, DATED, ACCESSED };
 
 /* Gives a file the times that the shim would give it. */
 static void stamp(int directory, const char *path, int flags, enum change change) {
@@ -68,8 +69,8 @@ static void stamp(int directory, const char *path, int flags, enum change change
     report_write(link);
     if (in_request() && (change == WRITTEN || !stat(link, &status))) {
         if (change == DATED) times[1] = (struct timespec){status.st_mtime, status.st_mtim.tv_nsec / 1000 * 1000};
-        if (change == CREATED && (S_ISREG(status.st_mode) || S_ISDIR(status.st_mode))) choose_first_times(&status, times);
-        if (change == REBORN) choose_new_birth(&status, times);
+        if (change == ACCESSED) times[1].tv_nsec = UTIME_OMIT;
+        if (change == CREATED) choose_first_times(times);
         if (change >= TOUCHED) status.st_atim = caller->former_access, keep_mark(&status, times);
         utimensat(AT_FDCWD, link, times, 0);
     }
@@ -87,10 +88,11 @@ static int written_by(const struct user_regs_struct *call) {
     return -1;
 }
 
-static bool opening_changes(int directory, uint64_t path, int flags) {
-    if (!(flags & O_CREAT) || flags & (O_TRUNC | O_EXCL)) return flags & CREATES;
-    int file = open_path(directory, text_at(path), 0);
-    return file < 0 || (close(file), false);
+static enum verdict begin_open(int directory, uint64_t path, int flags) {
+    int file = flags & O_CREAT && !(flags & O_EXCL) ? open_path(directory, text_at(path), 0) : -1;
+    caller->creates_file = flags & CREATES & ~O_TRUNC && file < 0;
+    if (file >= 0) close(file);
+    return caller->creates_file || flags & O_TRUNC ? AMENDED : PASSED;
 }
 
 static bool is_guarded_caller(void) { return in_request(); }
@@ -142,9 +144,24 @@ static void note_new_name(int directory, const char *path, bool may_be_log) {
     tick_for_name(directory, path);
 }
 
-static void end_rename(int directory, const char *path) {
-    if (caller->renews_birth) stamp(directory, path, AT_SYMLINK_NOFOLLOW, REBORN);
-    note_new_name(directory, path, caller->renames_log);
+static void end_open(int file, int flags) {
+    stamp(file, "", 0, caller->creates_file ? CREATED : WRITTEN);
+    note_new_name(file, "", flags & O_APPEND);
+}
+
+static void note_arrival(enum place former, int directory, const char *path) {
+    int file = has_entered(former, directory, path) ? open_path(directory, path, AT_SYMLINK_NOFOLLOW) : -1;
+    if (file >= 0) renew_births(AT_FDCWD, own_link_to(file), 0), close(file);
+}
+
+static void end_rename_or_link(int directory, const char *path, bool may_be_log) {
+    note_arrival(caller->former_place, directory, path);
+    note_new_name(directory, path, may_be_log);
+}
+
+static void end_exchange(const struct user_regs_struct *call) {
+    enum place former = place_of(call->rdx, text_at(call->r10), AT_SYMLINK_NOFOLLOW);
+    note_arrival(former, call->rdi, text_at(call->rsi));
 }
 
 static void amend_statx(struct statx *given, int directory, const char *path, int flags) {
@@ -154,6 +171,7 @@ static void amend_statx(struct statx *given, int directory, const char *path, in
         .st_rdev = makedev(given->stx_rdev_major, given->stx_rdev_minor), .st_blksize = given->stx_blksize,
         .st_blocks = given->stx_blocks, .st_mtim = {given->stx_mtime.tv_sec, given->stx_mtime.tv_nsec},
         .st_ctim = {given->stx_ctime.tv_sec, given->stx_ctime.tv_nsec}, .st_atim = {given->stx_atime.tv_sec, given->stx_atime.tv_nsec}};
+    if (~given->stx_mask & STATX_BASIC_STATS) find_status(directory, path, flags, &status); /* Linux omits times that were not asked for. */
     *given = canonical_statx(&status, directory, path, flags);
 }
 
@@ -250,12 +268,14 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     case SYS_read: return in_request() && is_random_file(&used_file) && answer_draw(call, call->rdx, call->rsi, call->rdx);
     case SYS_getrandom: /* In Go, each place that calls the runtime's generator has its own stream. */
         return in_request() && answer_draw(call, call->r8 == GO_STREAM_MARK ? 1u << 31 | call->r10 % 4096 : call->rsi, call->rdi, call->rsi);
-    case SYS_open: return opening_changes(AT_FDCWD, call->rdi, call->rsi) ? AMENDED : PASSED;
-    case SYS_openat: return opening_changes(call->rdi, call->rsi, call->rdx) ? AMENDED : PASSED;
+    case SYS_open: return begin_open(AT_FDCWD, call->rdi, call->rsi);
+    case SYS_openat: return begin_open(call->rdi, call->rsi, call->rdx);
+    case SYS_creat: return begin_open(AT_FDCWD, call->rdi, O_CREAT | O_TRUNC);
     case SYS_mmap: return call->rdx & PROT_WRITE && !(call->r10 & MAP_ANONYMOUS) ? AMENDED : PASSED;
     case SYS_unlink: case SYS_unlinkat: case SYS_mprotect: return PASSED;
-    case SYS_rename: return caller->renews_birth = is_born_by_renaming(AT_FDCWD, text_at(call->rdi)), AMENDED;
-    case SYS_renameat: case SYS_renameat2: return caller->renews_birth = is_born_by_renaming(call->rdi, text_at(call->rsi)), AMENDED;
+    case SYS_rename: case SYS_link: return caller->former_place = place_of(AT_FDCWD, text_at(call->rdi), AT_SYMLINK_NOFOLLOW), AMENDED;
+    case SYS_renameat: case SYS_renameat2: return caller->former_place = place_of(call->rdi, text_at(call->rsi), AT_SYMLINK_NOFOLLOW), AMENDED;
+    case SYS_linkat: return caller->former_place = place_of_linked(call->rdi, text_at(call->rsi), call->r8), AMENDED;
     case SYS_utime: case SYS_utimes: return note_former_access(AT_FDCWD, call->rdi, 0);
     case SYS_futimesat: return note_former_access(call->rdi, call->rsi, 0);
     case SYS_utimensat: return note_former_access(call->rdi, call->rsi, call->r10);
@@ -285,16 +305,20 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     if (written_by(call) >= 0 && (result || call->orig_rax == SYS_ftruncate || call->orig_rax == SYS_fallocate))
         stamp(written_by(call), "", 0, WRITTEN);
     switch (call->orig_rax) {
-    case SYS_open: stamp(result, "", 0, CREATED), note_new_name(result, "", call->rsi & O_APPEND); break;
-    case SYS_openat: stamp(result, "", 0, CREATED), note_new_name(result, "", call->rdx & O_APPEND); break;
-    case SYS_creat: stamp(result, "", 0, CREATED), note_new_name(result, "", false); break;
+    case SYS_open: end_open(result, call->rsi); break;
+    case SYS_openat: end_open(result, call->rdx); break;
+    case SYS_creat: end_open(result, 0); break;
     case SYS_mkdir: stamp(AT_FDCWD, text_at(call->rdi), 0, CREATED), tick_for_name(AT_FDCWD, text_at(call->rdi)); break;
     case SYS_mkdirat: stamp(call->rdi, text_at(call->rsi), 0, CREATED), tick_for_name(call->rdi, text_at(call->rsi)); break;
-    case SYS_link: case SYS_symlink: note_new_name(AT_FDCWD, text_at(call->rsi), false); break;
+    case SYS_symlink: note_new_name(AT_FDCWD, text_at(call->rsi), false); break;
     case SYS_symlinkat: note_new_name(call->rsi, text_at(call->rdx), false); break;
-    case SYS_linkat: note_new_name(call->rdx, text_at(call->r10), false); break;
-    case SYS_rename: end_rename(AT_FDCWD, text_at(call->rsi)); break;
-    case SYS_renameat: case SYS_renameat2: end_rename(call->rdx, text_at(call->r10)); break;
+    case SYS_link: end_rename_or_link(AT_FDCWD, text_at(call->rsi), false); break;
+    case SYS_linkat: end_rename_or_link(call->rdx, text_at(call->r10), false); break;
+    case SYS_rename: end_rename_or_link(AT_FDCWD, text_at(call->rsi), caller->renames_log); break;
+    case SYS_renameat: case SYS_renameat2:
+        if (call->orig_rax == SYS_renameat2 && call->r8 & EXCHANGES) end_exchange(call);
+        end_rename_or_link(call->rdx, text_at(call->r10), caller->renames_log);
+        break;
     case SYS_mmap:
         if (read_inner_link(link_to(call->r8), path)) note_other_mapping(call->r8, path), note_mapping(path);
         break;
@@ -303,7 +327,7 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
     case SYS_futimesat: stamp(call->rdi, text_at(call->rsi), 0, call->rdx ? DATED : TOUCHED); break;
     case SYS_utimensat:
         if (call->rdx) read_memory(caller, call->rdx, times, sizeof times);
-        stamp(call->rdi, text_at(call->rsi), call->r10, times[1].tv_nsec == UTIME_NOW ? TOUCHED : DATED);
+        stamp(call->rdi, text_at(call->rsi), call->r10, times[1].tv_nsec == UTIME_NOW ? TOUCHED : times[1].tv_nsec == UTIME_OMIT ? ACCESSED : DATED);
         break;
     case SYS_fstat: AMEND(struct stat, call->rsi, make_canonical(value, call->rdi, "", 0)); break;
     case SYS_stat: AMEND(struct stat, call->rsi, make_canonical(value, AT_FDCWD, text_at(call->rdi), 0)); break;

@@ -40,7 +40,8 @@ struct thread {
     int given_signal;     /* the last that the adapter has sent to its process */
     struct program program; /* in the first thread of a process */
     bool renames_log;       /* see `is_older_log` */
-    bool renews_birth;      /* see `is_born_by_renaming` */
+    bool creates_file;      /* its call opens a file that did not exist */
+    enum place former_place; /* of the file that its call moves or links */
     struct timespec former_access; /* of the file whose times its call sets */
     bool is_amended;        /* its call has a result that `end_direct_call` must see */
     bool is_root;

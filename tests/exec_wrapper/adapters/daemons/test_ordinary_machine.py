@@ -117,6 +117,14 @@ def test_a_snapshot_does_not_change_a_file_that_is_dated_centuries_ahead(cell: D
 
 
 def test_a_file_that_enters_the_state_is_equal_although_only_one_replica_had_it_before(cell: DaemonCell) -> None:
-    begin(cell, codes=[f"UPLOAD, is_older = DATA.parent / 'cache', {is_older}" for is_older in (True, False)])
-    ask(cell, "UPLOAD.mkdir() or is_older and (UPLOAD / 'a').touch() or 0")
-    ask(cell, "(UPLOAD / 'a').write_text('a') and (UPLOAD / 'a').rename(SAVED).name")
+    names = "UPLOAD = DATA.parent / 'cache'; FILE = UPLOAD / 'a'"
+    begin(cell, codes=[f"{names}; is_older = {is_older}" for is_older in (True, False)])
+    for move in ("FILE.rename(DATA / 'a')", "os.link(FILE, DATA / 'b') or FILE.unlink()", "UPLOAD.rename(DATA / 'c')"):
+        ask(cell, "UPLOAD.mkdir(exist_ok=True) or is_older and FILE.touch() or 0")
+        ask(cell, f"FILE.write_text('a') and bool({move})")
+
+
+def test_emptying_a_file_that_has_no_birth_keeps_its_number(cell: DaemonCell) -> None:
+    begin(cell)
+    ask(cell, "SAVED.touch() or os.utime(SAVED, (0, 9_999_999_999)) or os.utime(SAVED)")
+    assert ask(cell, "SAVED.stat().st_ino == (SAVED.write_text('a') and SAVED.stat().st_ino)")

@@ -62,7 +62,10 @@ static void show_marks(void) {
     utimes("born", (struct timeval[]){{7}, {7}}), rename("born", "moved"), stat("moved", &status), show_status("moved", &status);
     unlink("moved");
     mkdir("dated", 0755), utimes("dated", (struct timeval[]){{7}, {8}});
-    stat("dated", &status), show_status("dated", &status), rmdir("dated");
+    stat("dated", &status), show_status("dated", &status);
+    mkdir("dated/inner", 0755), rmdir("dated/inner");
+    utimensat(AT_FDCWD, "dated", (struct timespec[]){{7}, {0, UTIME_OMIT}}, 0);
+    stat("dated", &status), show_status("accessed", &status), rmdir("dated");
 }
 
 static void show_files(void) {

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.stores.files.times import as_mark
 from tests.exec_wrapper.adapters.shim.conftest import NOW_S, SEED
 from tests.exec_wrapper.adapters.shim.supervised import supervised
 from tests.needs import need, static_busybox
@@ -64,6 +65,30 @@ def test_the_clock_ticks_when_something_gets_a_name_in_a_store(shim_library: str
     ticks = {call: int(step_ns) for call, _, step_ns in (line.rpartition(" ") for line in lines)}
     assert len(ticks) == 20
     assert ticks == {call: 0 if call.startswith("no ") else 1000 for call in ticks}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("linking", ["-static", "-rdynamic"])
+def test_a_file_is_born_only_when_it_is_created_or_enters_a_store(
+    shim_library: str, tmp_path: Path, linking: str
+) -> None:
+    need("gcc")
+    program, place = tmp_path / "births", tmp_path / "files"
+    entering = ("renamed", "linked", "linked_at", "exchanged", "tree/inner/file")
+    for name in (*entering, "old", "store/old", "store/exchanged"):
+        (place / name).parent.mkdir(parents=True, exist_ok=True)
+        (place / name).touch()
+        os.utime(place / name, ns=(as_mark(7 * 10**9), 0))
+    (place / "store/unborn").touch()
+    (place / "tree/link").symlink_to(place / "old")
+    subprocess.run(["gcc", linking, "-o", program, Path(__file__).with_name("births.c")], check=True)
+    lines = supervised([str(program)], shim_library, place, stores=[str(place / "store")]).splitlines()
+    assert {path: int(birth_s) for path, birth_s in map(str.split, lines)} == {
+        **{f"store/{name}": NOW_S for name in (*entering, "created")},
+        "store/still_old": 7,
+        "still_old": 7,
+        "store/unborn": 5,
+    }
 
 
 def test_a_static_program_can_be_signalled_by_its_id_after_an_exec(shim_library: str, tmp_path: Path) -> None:
