@@ -77,7 +77,7 @@ def test_a_mapping_follows_its_file_and_no_read_writes_through_it(shim_library: 
 
 def test_a_file_that_the_start_has_created_and_mapped_keeps_its_writes(shim_library: str) -> None:
     with running(shim_library, variables={"MAPS_AT_START": "1"}) as site:
-        for count in (2, 3):
+        for count in (2, 4):  # Each request has a start of its own, which counts too (W6).
             outcome = site.execute("increase('early', 8)")
             assert (body(outcome.reply), b"early" in outcome.update) == (str(count), True)
 
@@ -101,7 +101,7 @@ def test_a_mapped_file_that_the_start_has_changed_keeps_its_writes(shim_library:
     with running(shim_library) as site:
         assert site.execute("(notes / 'early').write_bytes(bytes(9))").update
         site.adapter._service.kill_application()
-        assert [body(site.execute("increase('early', 8)").reply) for _ in range(2)] == ["2", "3"]
+        assert [body(site.execute("increase('early', 8)").reply) for _ in range(2)] == ["2", "4"]
 
 
 @pytest.mark.parametrize("change", ["increase('kept')", "os.write(os.open(notes / 'kept', os.O_WRONLY), b'b')"])
