@@ -91,14 +91,17 @@ static bool is_lasting(const struct stat *status) {
     return (S_ISREG(status->st_mode) || S_ISLNK(status->st_mode) || S_ISDIR(status->st_mode)) && status->st_nlink && !is_console;
 }
 
+static bool is_unchangeable(const char *path) {
+    return is_guarded(path) && !MATCHES_ANY(has_ending, path, ".lock", ".pid") && !is_named_like_log(path) && !is_listed_as_new(path);
+}
+
 /* Call this before a file is written, removed or replaced. The arguments are as for `resolve_path`. */
 static bool refuses_change(int directory, const char *path, int flags) {
     struct stat status;
     char resolved[PATH_MAX];
     if (!guards_files() || !find_status(directory, path, flags, &status) || !is_lasting(&status)) return false;
-    if (S_ISDIR(status.st_mode) || !resolve_path(directory, path, flags, resolved) || !is_guarded(resolved)) return false;
-    bool is_lock = MATCHES_ANY(has_ending, resolved, ".lock", ".pid");
-    return !is_lock && !is_named_like_log(resolved) && !is_listed_as_new(resolved) && refuse_path(resolved);
+    if (S_ISDIR(status.st_mode) || !resolve_path(directory, path, flags, resolved)) return false;
+    return is_unchangeable(resolved) && refuse_path(resolved);
 }
 
 static bool refuses_open(int directory, const char *path, int flags) {
@@ -161,9 +164,12 @@ static enum place place_of(int directory, const char *path, int flags) {
     return is_in_store(resolved) ? INSIDE_STORES : OUTSIDE_STORES;
 }
 
-/* Takes the flags of linkat(2). */
+/* Takes the flags of linkat(2). A file that the request cannot remove never becomes state, so it keeps its birth. */
 static enum place place_of_linked(int directory, const char *path, int flags) {
-    return place_of(directory, path, flags & AT_SYMLINK_FOLLOW ? 0 : AT_SYMLINK_NOFOLLOW);
+    char resolved[PATH_MAX];
+    flags = flags & AT_SYMLINK_FOLLOW ? 0 : AT_SYMLINK_NOFOLLOW;
+    if (guards_files() && resolve_path(directory, path, flags, resolved) && is_unchangeable(resolved)) return UNKNOWN_PLACE;
+    return place_of(directory, path, flags);
 }
 
 static bool has_entered(enum place former, int directory, const char *path) {

@@ -70,7 +70,7 @@ static void stamp(int directory, const char *path, int flags, enum change change
     if (in_request() && (change == WRITTEN || !stat(link, &status))) {
         if (change == DATED) times[1] = (struct timespec){status.st_mtime, status.st_mtim.tv_nsec / 1000 * 1000};
         if (change == ACCESSED) times[1].tv_nsec = UTIME_OMIT;
-        if (change == CREATED) choose_first_times(times);
+        if (change == CREATED && !is_marked(&status)) choose_first_times(times);
         if (change >= TOUCHED) status.st_atim = caller->former_access, keep_mark(&status, times);
         utimensat(AT_FDCWD, link, times, 0);
     }
@@ -273,7 +273,8 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     case SYS_creat: return begin_open(AT_FDCWD, call->rdi, O_CREAT | O_TRUNC);
     case SYS_mmap: return call->rdx & PROT_WRITE && !(call->r10 & MAP_ANONYMOUS) ? AMENDED : PASSED;
     case SYS_unlink: case SYS_unlinkat: case SYS_mprotect: return PASSED;
-    case SYS_rename: case SYS_link: return caller->former_place = place_of(AT_FDCWD, text_at(call->rdi), AT_SYMLINK_NOFOLLOW), AMENDED;
+    case SYS_link: return caller->former_place = place_of_linked(AT_FDCWD, text_at(call->rdi), 0), AMENDED;
+    case SYS_rename: return caller->former_place = place_of(AT_FDCWD, text_at(call->rdi), AT_SYMLINK_NOFOLLOW), AMENDED;
     case SYS_renameat: case SYS_renameat2: return caller->former_place = place_of(call->rdi, text_at(call->rsi), AT_SYMLINK_NOFOLLOW), AMENDED;
     case SYS_linkat: return caller->former_place = place_of_linked(call->rdi, text_at(call->rsi), call->r8), AMENDED;
     case SYS_utime: case SYS_utimes: return note_former_access(AT_FDCWD, call->rdi, 0);

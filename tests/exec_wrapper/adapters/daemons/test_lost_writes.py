@@ -68,3 +68,10 @@ def test_a_stop_that_also_writes_outside_the_stores_keeps_what_it_has_saved(cell
     assert b"writes-refused" in reply_to(cell, post("notes"))
     acknowledge(cell)
     assert ask(cell, "notes") == ["a"]
+
+
+def test_a_link_into_a_store_leaves_an_older_file_as_it_was(cell: DaemonCell) -> None:
+    begin(cell, codes=["OLD = DATA.parent / 'sess_old'; OLD.touch()"])  # That name counts as data, even in /dev/shm.
+    link = "os.link(OLD, DATA / 'a') or (DATA / 'a').unlink()"
+    before = ask(cell, "OLD.stat().st_ino")
+    assert (ask(cell, link), ask(cell, "OLD.stat().st_ino")) == (None, before)
