@@ -24,7 +24,7 @@ JAVA_8 = {"old/jre/lib/amd64/server/libjvm.so": "x", "old/jre/lib/rt.jar": "x"}
         ('[java]\nwar = "/a"\narguments = ["b"]', "applies only with `jar`"),
         ('[java]\njar = "/a"\ncontext_path = "/b"', "applies only with `war`"),
         ('[java]\njar = "/a"\noptions = ["Xmx1g"]', "is not an option"),
-        ('reads = ["/"]\n[java]\njar = "/a"', "cannot be combined with [java]"),
+        ('server = "replaceable"\nreads = ["/"]\n[java]\njar = "/a"', "cannot be combined with [java]"),
     ],
 )
 def test_a_mistake_is_named(tmp_path: Path, text: str, message: str) -> None:

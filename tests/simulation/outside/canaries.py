@@ -27,7 +27,7 @@ REMOVALS: dict[str, tuple[Removal, str]] = {
     "G1-failure-deletes": (edit(GatewayCore._deliver, "kind=m.FAILED", "kind=m.DONE"), "delivered 0 times"),
     "G2-no-prefix": (edit(Ledger.park, "(changes, execution.deferred)", '(b"", [])'), "has no order"),
     "G2-prefix-without-mail": (edit(Ledger.park, "(changes, execution.deferred)", "(changes, [])"), "delivered 0"),
-    "G3-no-hold": (edit(Ledger.begin, "= _HOLD in self._stored,", "= False,"), "passed a hold"),
+    "G3-no-hold": (edit(Ledger.begin, "= self.is_held,", "= False,"), "passed a hold"),
     "G3-writing-get": (edit(Ledger.finish, "if execution.is_tentative and", "if False and"), "passed a hold"),
     "G3-reads-wait": (edit(Ledger.begin, " and not payload.startswith(_READS)", ""), "a read was not answered"),
     "G3-undecided-is-repeated": (

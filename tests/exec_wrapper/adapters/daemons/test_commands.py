@@ -10,7 +10,7 @@ from exec_wrapper.protocol.operator_requests import COMMAND, RESET, OperatorRequ
 from exec_wrapper.protocol.outside_messages import LOOKUP
 from exec_wrapper.protocol.wire import DAEMON_LOST
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
-from tests.exec_wrapper.adapters.daemons.test_server import ask, begin, post
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post
 from tests.exec_wrapper.adapters.outside.replicas import HOST
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
-from tests.exec_wrapper.adapters.daemons.test_server import ask, begin, post
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post
 
 pytestmark = pytest.mark.slow
 

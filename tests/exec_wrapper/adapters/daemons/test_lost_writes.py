@@ -7,7 +7,7 @@ import pytest
 
 from exec_wrapper.protocol.operator_requests import ACKNOWLEDGE, LOSSES, RESTART, RUN, OperatorRequest
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
-from tests.exec_wrapper.adapters.daemons.test_server import ask, begin, post
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 from exec_wrapper.protocol.description import StoreSpec
 from exec_wrapper.protocol.operator_requests import RESTART, RUN
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, order
-from tests.exec_wrapper.adapters.daemons.test_server import ask, begin
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin
 
 pytestmark = pytest.mark.slow
 DAY_S = 86_400

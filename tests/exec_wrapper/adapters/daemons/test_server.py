@@ -1,6 +1,5 @@
 """A kept server on two replicas, which must agree on everything. Source: docs/internals/rules/kept-servers.md."""
 
-import ast
 import re
 import sys
 from dataclasses import replace
@@ -8,8 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
-from exec_wrapper.protocol import outside_messages as m
-from exec_wrapper.protocol.description import OutsideRule, Process, Request
+from exec_wrapper.protocol.description import Process, Request
 from exec_wrapper.protocol.operator_requests import (
     RESET,
     RESTART,
@@ -19,31 +17,11 @@ from exec_wrapper.protocol.operator_requests import (
 )
 from exec_wrapper.protocol.wire import DAEMON_LOST, WARM_UP_FAILED
 from exec_wrapper.service_adapter import SequencedUpdate
-from replica_manager.proxy.gateway import core
-from tests.exec_wrapper.adapters.daemons.conftest import HERE, DaemonCell, crashes, order, reply_to
-from tests.exec_wrapper.adapters.outside.replicas import HOST, body
+from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post, through_gateway
+from tests.exec_wrapper.adapters.outside.replicas import body
 
 pytestmark = pytest.mark.slow
-
-
-def begin(cell: DaemonCell, timeout_ms: int = 60_000, codes=("", ""), change=lambda kept: kept) -> None:
-    """Each replica's server runs its one of `codes` at its start."""
-    for code in codes:
-        plain = cell.describe()
-        command = [sys.executable, "-S", str(HERE / "kept_site.py"), plain.http_address.removeprefix("unix:")]
-        server = replace(plain.processes[0], command=command, stop_signal="SIGTERM", environment={"AT_START": code})
-        kept = replace(plain, processes=[server], read_prefixes=[], keeps_server=True, request_timeout_ms=timeout_ms)
-        kept = replace(kept, outside=[OutsideRule(f"http://{HOST}/charge", ["POST"], m.EFFECT)])
-        cell.active = [*getattr(cell, "active", ()), cell.start(change(kept))]
-
-
-def post(expression: str, data: bytes = b"") -> bytes:
-    content = expression.encode() + b"\n" + data
-    return b"POST / HTTP/1.1\r\nHost: site\r\nContent-Length: %d\r\n\r\n%b" % (len(content), content)
-
-
-def ask(cell: DaemonCell, expression: str, data: bytes = b""):
-    return ast.literal_eval(body(reply_to(cell, post(expression, data))))
 
 
 def test_the_memory_and_the_writes_of_the_start_last_through_a_graceful_restart(cell: DaemonCell) -> None:
@@ -196,16 +174,6 @@ def test_a_run_that_fails_is_undone_and_the_next_request_starts_the_server(cell:
     assert reply_to(cell, post("notes.append('b') or save() or any(iter(int, 1))")).startswith(b"HTTP/1.1 504 ")
     assert ask(cell, "notes, STARTS.read_text()") == (["a"], "xx")
     assert ["service-timeout" in one for one in crashes(cell)] == [True]
-
-
-def through_gateway(cell: DaemonCell, *expressions: str) -> list:
-    """Submit requests at the same time."""
-    for number, expression in enumerate(expressions):
-        cell.gateway.submit(number, post(expression), cell.now_us // 1000)
-    cell.wait(3)
-    replies: list[core.Reply] = sorted(cell.replies)
-    cell.replies.clear()
-    return [ast.literal_eval(body(one.reply)) for one in replies]
 
 
 def test_a_request_goes_on_after_each_call_while_others_wait(cell: DaemonCell) -> None:

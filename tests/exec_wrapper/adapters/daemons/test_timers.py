@@ -7,7 +7,7 @@ import pytest
 from exec_wrapper.protocol.description import Command
 from exec_wrapper.protocol.operator_requests import COMMAND, RESTART, RUN, OperatorRequest
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
-from tests.exec_wrapper.adapters.daemons.test_server import ask, begin, through_gateway
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, through_gateway
 
 pytestmark = pytest.mark.slow
 

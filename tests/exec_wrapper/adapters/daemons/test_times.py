@@ -3,7 +3,7 @@
 import pytest
 
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
-from tests.exec_wrapper.adapters.daemons.test_server import ask, begin
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin
 
 pytestmark = pytest.mark.slow
 

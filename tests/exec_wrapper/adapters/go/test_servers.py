@@ -12,7 +12,7 @@ from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.patching import RELEASES, patch
 from exec_wrapper.protocol.description import Command, Description, OutsideRule, Process
-from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, RUN, SERVER, OperatorRequest
 from exec_wrapper.protocol.wire import STRAY_CHANGE, UNLISTED_CALL
 from tests.exec_wrapper.adapters.container.conftest import Box
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
@@ -61,7 +61,8 @@ def test_replicas_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo:
     assert program.release.startswith(f"go1.{minor}.")
     assert program.original_digest == hashlib.sha256(original).hexdigest()
     assert program.digest == hashlib.sha256(Path(program.path).read_bytes()).hexdigest()
-    requests = [*map(get, PATHS), get("/save?late"), OperatorRequest(COMMAND, "show", ["/tokens"]).encode()]
+    tick, command = OperatorRequest(JOB, SERVER, [RUN]), OperatorRequest(COMMAND, "show", ["/tokens"])
+    requests = [*map(get, PATHS), get("/save?late"), tick.encode(), command.encode()]
     initial = shutil.copytree(description.state_directory, sites.root / "initial")
 
     def run() -> list[tuple[int, str, bytes]]:
@@ -73,13 +74,14 @@ def test_replicas_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo:
             context = context._replace(timestamp_us=context.timestamp_us + 3_000_000 * context.sequence)
             outcome = adapter.execute(request, context)
             results.append((context.timestamp_us, body(outcome.reply), outcome.update))
-        assert Path(description.environment["NOTES"], "saved").read_text() == "late\n"
+        assert Path(description.environment["NOTES"], "saved").read_text() == "late\n" * 2
         sites.stop(adapter)
         return results
 
     results = run()
     assert run() == results
-    first, second = (dict(zip((*PATHS, "save", "command"), results[at:], strict=False)) for at in (0, len(requests)))
+    names = (*PATHS, "save", "tick", "command")
+    first, second = (dict(zip(names, results[at:], strict=False)) for at in (0, len(requests)))
     assert first["/clock"][1].startswith(f"{first['/clock'][0]} 30ms ")
     assert int(first["/spin"][1]) // 1_000_000 == first["/spin"][0] // 1_000_000 + 1
     assert first["/files"][1].startswith(f"{first['/files'][0] // 1_000_000} localhost 1 ")
@@ -89,7 +91,7 @@ def test_replicas_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo:
     assert first["/hashes"][1] == "1000"
     assert [one["/mapped"][1] for one in (first, second)] == [f"{at} function not implemented" for at in (1, 2)]
     assert b"mapped" in second["/mapped"][2]
-    assert b"late" in second["/clock"][2]
+    assert b"late" in first["tick"][2]
     assert set(first["/select"][1]) == {"a", "b"}
     tokens = [token for one in (first, second) for name in ("/tokens", "command") for token in one[name][1].split()]
     assert len(set(tokens)) == 36
