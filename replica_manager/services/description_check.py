@@ -527,7 +527,7 @@ def check_database_access(service: ServiceDescription, directory: Path, report: 
         if kind == "postgresql" and has_port and not (database.password or database.trust):
             hint = 'write password = "db_password", and put the password into secrets/db_password'
             hint += "; or write trust = true if the original server checks none"
-            report.error((kind,), "has no `password`, so it would admit a login with any password", hint)
+            report.warning((kind,), "has no `password`, so it admits a login with any password", hint)
         for index, script in enumerate(database.init):
             if not script.endswith(SCRIPT_SUFFIXES):
                 report.error((kind, "init", index), f"{script} is not a script", "name a .sql, .sql.gz or .sh file")
