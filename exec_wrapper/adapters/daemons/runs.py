@@ -321,6 +321,7 @@ class Daemons:
         self.kill(name)
         if name == SERVER:
             remove_temporary_files(self._upkeep.description)
+            self._service.cache_files.remove_all()
         (number, spec, index), launcher = self._known[name], self._service.launcher
         launch = None if index is None else self._await_launch(index)
         container = self._service.container

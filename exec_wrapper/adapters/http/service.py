@@ -32,6 +32,7 @@ from exec_wrapper.adapters.errors import (
 from exec_wrapper.adapters.go import commands as go_commands
 from exec_wrapper.adapters.go.preparation import obstacle, running_servers
 from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.http.caches import CacheFiles
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import WAIT_STEP_S, OnWait, await_close, exchange
 from exec_wrapper.adapters.http.framings import rewrite_reply
@@ -128,7 +129,8 @@ class Service:
         self.container: RunningContainer | None = None
         if description.container:
             self.container = first.container if first else RunningContainer(description)
-        self.unreplicated = UnreplicatedFiles(description, self.shim)
+        self.cache_files: CacheFiles = first.cache_files if first else CacheFiles(description)
+        self.unreplicated = UnreplicatedFiles(description, self.shim, self.cache_files)
         self.launcher = Launcher(description, self.shim, self.container)
         is_kept = serves and description.keeps_server  # The application then runs like a daemon, and not here.
         databases = [ServiceProcess(spec, self.launcher) for spec in description.processes if spec.is_database]

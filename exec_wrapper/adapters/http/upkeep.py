@@ -97,7 +97,7 @@ class Upkeep:
         self.description, self._clients, self.is_snapshot_open = description, clients, False
         self._are_caches_stale = self._is_start_ordered = self.is_restart_due = False
         """`is_restart_due` asks for `prepare_service` in idle time."""
-        self._has_started_in_request = False
+        self._has_started_in_request = self._are_cache_files_stale = False
         self.restarts_application = any(
             not (spec.is_database or spec.is_stateless or spec.replace_workers) for spec in description.processes
         )
@@ -141,6 +141,7 @@ class Upkeep:
     def start(self) -> None:
         """Start the service with its durable state, and warm it up. After an exception, `close` must follow."""
         self.state.start(self.service)
+        self.service.cache_files.remove_all()
         unmigrated = self._try_migration()
         self._start_application()
         self._warm_up(unmigrated)
@@ -215,6 +216,9 @@ class Upkeep:
             self.service.kill_callers()
         self.service.resume_application()  # Also in case a snapshot was abandoned.
         self.prepare_stores()
+        if self._are_cache_files_stale and not self.description.keeps_server:  # That one removes them when it starts.
+            self.service.cache_files.remove_all()
+        self._are_cache_files_stale = False
         if self.are_caches_stale and any(store.has_mapped_exclusion() for store in self._file_stores):
             self._forget_from(0)  # That file is rebuilt only when no process has it open.
             self.lanes.stop_additional()
@@ -395,6 +399,8 @@ class Upkeep:
             return True
         finally:
             self.notifications.forget_from()
+        if has_changed:
+            self.service.cache_files.remove_recent()
         if self.memory and (has_changed or self.description.keeps_server):  # A command may have called that server.
             self.memory.forget_from(self.state.cursor())
         return has_changed
@@ -407,6 +413,7 @@ class Upkeep:
         self._forget_from(0)
         self.lanes.stop_additional()
         self.service.kill_application()
+        self.service.cache_files.remove_recent()
         self.service.kill_databases()
         self.state.start_databases(self.service.start_databases)
         self.state.reopen()
@@ -458,7 +465,7 @@ class Upkeep:
         with self.working_on_stores():
             self._despite_strays(lambda: self.state.apply_updates(updates, up_to))
         if updates:
-            self.are_caches_stale = True
+            self.are_caches_stale = self._are_cache_files_stale = True
             self.notifications.keep(up_to)
         if updates and self.memory:
             self.memory.note_update(updates[-1].sequence)
@@ -491,6 +498,7 @@ class Upkeep:
         self.lanes.stop_additional()
         with self.paused():
             self.state.set_state(point, parts)
+            self.service.cache_files.remove_all()
         # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
         # new state.
         unmigrated = self._try_migration()
@@ -518,7 +526,7 @@ class Upkeep:
         except RestartNeeded:
             self.restart_databases()
         self.notifications.forget_from()  # Those that the rewind itself has caused.
-        self.are_caches_stale = True
+        self.are_caches_stale = self._are_cache_files_stale = True
 
     def check_disk(self) -> Check:
         """See `ServiceAdapter`."""

@@ -199,6 +199,8 @@ class _Page(ctypes.Structure):
         ("excluded_paths", c_uint8 * 1536),
         ("mapped_path_bytes", c_uint32),
         ("mapped_paths", c_uint8 * 4096),
+        ("cache_path_bytes", c_uint32),
+        ("cache_paths", c_uint8 * 2048),
         ("mapped_inodes", c_uint8 * 128),
         ("has_mapped_inodes", c_uint8),
         ("guards_files", c_uint8),
@@ -448,6 +450,15 @@ class Shim:
     def forget_mapped_paths(self) -> None:
         ctypes.memset(self._page.mapped_paths, 0, _Page.mapped_paths.size)
         self._page.mapped_path_bytes = 0
+
+    def take_cache_paths(self) -> list[str]:
+        """Return the directories with caches or temporary files that were written to since the last call."""
+        if not self._page.cache_path_bytes:
+            return []
+        paths = _paths(self._page.cache_paths)
+        ctypes.memset(self._page.cache_paths, 0, _Page.cache_paths.size)
+        self._page.cache_path_bytes = 0
+        return paths
 
     def take_file_report(self) -> FileReport:
         """Return what has happened to guarded paths since the last call."""

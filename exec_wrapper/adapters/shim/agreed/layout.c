@@ -88,6 +88,8 @@ struct shared_page {
     char excluded_paths[1536];
     uint32_t mapped_path_bytes;
     char mapped_paths[4096];
+    uint32_t cache_path_bytes;
+    char cache_paths[2048];
     uint8_t mapped_inodes[128], has_mapped_inodes;
     uint8_t guards_files, is_mapping_refused;
     uint32_t new_path_bytes;

@@ -39,12 +39,29 @@ static bool is_named_like_log(const char *path) {
     return false;
 }
 
+static bool is_among_logs(const char *path) {
+    return MATCHES_ANY(strstr, path, "/log/", "/logs/") && !is_record(strrchr(path, '/') + 1);
+}
+
+/* Such a file may still be data, unless it is older or was opened for appending. */
+static bool could_be_log(const char *path) { return is_named_like_log(path) || is_among_logs(path); }
+
+/* Returns how long the path of the directory with a cache or temporary files is that has this file, or 0. */
+static size_t cache_length(const char *path) {
+    static const char *const names[] = {"/cache/", "/caches/", "/.cache/"}, *const tops[] = {"/tmp", "/var/tmp", "/dev/shm"};
+    for (size_t at = 0; at < sizeof names / sizeof *names; at++)
+        if (strstr(path, names[at])) return strstr(path, names[at]) - path + strlen(names[at]) - 1;
+    for (size_t at = 0; at < sizeof tops / sizeof *tops; at++)
+        if (is_below(path, tops[at])) return strlen(tops[at]);
+    return 0;
+}
+
 static bool is_in_disposable_place(const char *path) {
     if (strstr(path, "/__pycache__/")) return true; /* Django has a package named "sessions". */
     if (MATCHES_ANY(strstr, path, "/sess_", "/sessions/")) return false;
     if (MATCHES_ANY(strstr, path, "/cache/", "/caches/", "/.cache/", "/templates_c/")) return true;
     if (MATCHES_ANY(is_below, path, "/var/log", "/proc", "/sys")) return true;
-    if (MATCHES_ANY(strstr, path, "/log/", "/logs/") && !is_record(strrchr(path, '/') + 1)) return true;
+    if (is_among_logs(path) && is_named_like_log(path)) return true;
     bool is_database = MATCHES_ANY(has_ending, path, ".db", ".db3", ".sqlite", ".sqlite3");
     return !is_database && MATCHES_ANY(is_below, path, "/tmp", "/var/tmp", "/run", "/var/run", "/dev");
 }
@@ -55,10 +72,11 @@ static bool matches_pattern(const char *path, const char *patterns) {
     return false;
 }
 
-static bool is_guarded(const char *path) {
-    return !is_in_store(path) && !is_in_disposable_place(path) && !matches_pattern(path, page->stores) &&
-           !matches_pattern(path, page->excluded_paths);
+static bool is_declared(const char *path) {
+    return is_in_store(path) || matches_pattern(path, page->stores) || matches_pattern(path, page->excluded_paths);
 }
+
+static bool is_guarded(const char *path) { return !is_declared(path) && !is_in_disposable_place(path); }
 
 /* ---- Files outside the stores ---- */
 
@@ -85,6 +103,17 @@ static bool refuse_path(const char *path) {
     return true;
 }
 
+/* Call this when a guarded request writes a file. A cache may describe the stores; see http/caches.py. */
+static void note_cache(const char *path) {
+    char top[PATH_MAX];
+    size_t size = cache_length(path);
+    if (!size || is_declared(path) || MATCHES_ANY(strstr, path, "/__pycache__/", "/templates_c/")) return;
+    memcpy(top, path, size), top[size] = 0;
+    if (has_path(top, page->cache_paths)) return;
+    add_path(top, page->cache_paths, sizeof page->cache_paths, &page->cache_path_bytes);
+    if (page->cache_path_bytes >= sizeof page->cache_paths) refuse_path(path);
+}
+
 /* Whether the file has a name that could matter. The replica's console may be a file too. */
 static bool is_lasting(const struct stat *status) {
     bool is_console = status->st_dev == page->console_device && status->st_ino == page->console_inode;
@@ -92,7 +121,7 @@ static bool is_lasting(const struct stat *status) {
 }
 
 static bool is_unchangeable(const char *path) {
-    return is_guarded(path) && !MATCHES_ANY(has_ending, path, ".lock", ".pid") && !is_named_like_log(path) && !is_listed_as_new(path);
+    return is_guarded(path) && !MATCHES_ANY(has_ending, path, ".lock", ".pid") && !could_be_log(path) && !is_listed_as_new(path);
 }
 
 /* Call this before a file is written, removed or replaced. The arguments are as for `resolve_path`. */
@@ -101,6 +130,7 @@ static bool refuses_change(int directory, const char *path, int flags) {
     char resolved[PATH_MAX];
     if (!guards_files() || !find_status(directory, path, flags, &status) || !is_lasting(&status)) return false;
     if (S_ISDIR(status.st_mode) || !resolve_path(directory, path, flags, resolved)) return false;
+    note_cache(resolved);
     return is_unchangeable(resolved) && refuse_path(resolved);
 }
 
@@ -142,7 +172,8 @@ static void note_new_file(int directory, const char *path, bool may_be_log) {
     bool is_watched = page->guards_files && !S_ISDIR(status.st_mode);
     if (!(may_be_mapped || is_watched) || !resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved)) return;
     if (may_be_mapped && is_in_store(resolved)) count(&page->mapping_count);
-    if (!is_watched || !is_guarded(resolved) || (may_be_log && is_named_like_log(resolved)) || is_listed_as_new(resolved)) return;
+    if (is_watched) note_cache(resolved);
+    if (!is_watched || !is_guarded(resolved) || (may_be_log && could_be_log(resolved)) || is_listed_as_new(resolved)) return;
     add_path(resolved, page->new_paths, sizeof page->new_paths, &page->new_path_bytes);
     if (is_list_full()) refuse_path(resolved);
 }
@@ -151,7 +182,7 @@ static void note_new_file(int directory, const char *path, bool may_be_log) {
 static bool is_older_log(int directory, const char *path) {
     char resolved[PATH_MAX];
     return guards_files() && strstr(path, "log") && resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved) &&
-           is_guarded(resolved) && is_named_like_log(resolved) && !is_listed_as_new(resolved);
+           could_be_log(resolved) && (is_guarded(resolved) ? !is_listed_as_new(resolved) : is_among_logs(resolved) && !is_declared(resolved));
 }
 
 /* Outside the stores, a file may be older on one replica than on another. So one that a request moves or links from

@@ -10,6 +10,7 @@ import pytest
 
 from exec_wrapper.adapter_contract import make_context, state_parts
 from exec_wrapper.protocol.wire import UNREPLICATED_FILE
+from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import get
 from tests.exec_wrapper.adapters.http.event_loops import GUNICORN, WSGI, start
 from tests.exec_wrapper.adapters.http.lanes import body, running
@@ -59,6 +60,7 @@ def test_data_outside_the_stores_is_refused_and_leaves_no_trace(site, out):
     for change in (
         "(out / 'new').write_text('x')",
         "(out / 'upload.log').write_text('x')",
+        "(out / 'logs/diary.json').write_text('x')",
         "(out / 'upload.lock').write_text('x' * 99)",
         "(out / 'new').symlink_to('old')",
         "(out / 'new').hardlink_to(out / 'old')",
@@ -91,7 +93,9 @@ def test_logs_caches_locks_and_temporary_files_are_allowed(site, out):
         "(out / 'app.log').open('a').write('x')",
         "(out / 'app.log').rename(out / 'app.log.1')",
         "(out / 'debug.log').open('a').write('x')",
-        "(out / 'logs/today.txt').write_text('x')",
+        "(out / 'logs/today.txt').open('a').write('x')",
+        "(out / 'logs/today.txt').rename(out / 'logs/yesterday.txt')",
+        "(out / 'logs/app.log.1.gz').write_text('x')",
         "(out / 'cache/page').write_text('x')",
         "(out / 'small.png').write_text('x')",
         "(out / 'job.lock').write_text('123')",
@@ -103,6 +107,29 @@ def test_logs_caches_locks_and_temporary_files_are_allowed(site, out):
     ):
         reply = execute(site, out, f"({change})").reply
         assert (reply[:12], b"swallowed" in reply) == (b"HTTP/1.1 200", False), change
+
+
+def cached(out):
+    return sorted(path.name for path in (out / "cache").iterdir())
+
+
+def test_a_cache_does_not_outlive_the_state_that_it_describes(site, out):
+    for name in ("shipped", "rewritten"):
+        (out / "cache" / name).write_text("old")
+    execute(site, out, "(out / 'cache/earlier').write_text('x')")
+    writes = (
+        "(notes / 'undone').touch(), (out / 'cache/undone').write_text('x'), (out / 'cache/rewritten').write_text('x')"
+    )
+    assert REFUSED in execute(site, out, f"({writes}, (out / 'new').touch())").reply
+    assert cached(out) == ["earlier", "shipped"]
+    sequence = site.adapter.cursor()
+    update = site.execute("(notes / 'applied').write_text(str(os.urandom(8)))").update
+    site.adapter.rewind(sequence)
+    assert body(execute(site, out, "(out / 'cache/earlier').exists()").reply) == "False"
+    execute(site, out, "(out / 'cache/later').write_text('x')")
+    sequence = site.adapter.cursor()
+    site.adapter.apply_updates([SequencedUpdate(sequence, update)], sequence)
+    assert body(execute(site, out, "os.listdir(out / 'cache')").reply) == "['shipped']"
 
 
 def test_a_read_is_declined(site, out):
