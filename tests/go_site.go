@@ -91,6 +91,8 @@ func answer(w io.Writer, path, argument string) {
 		start := time.Now()
 		time.Sleep(30 * time.Millisecond)
 		fmt.Fprintln(w, start.UnixMicro(), time.Since(start), start)
+	case "/instants":
+		fmt.Fprintln(w, time.Now().UnixNano(), time.Now().UnixNano(), time.Now().UnixNano())
 	case "/spin":
 		for start := time.Now(); time.Since(start) < time.Millisecond; {
 		}

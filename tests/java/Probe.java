@@ -75,6 +75,7 @@ public class Probe extends HttpServlet {
             case "/random": return lines(random(request));
             case "/orders": return lines(orders());
             case "/seeded": return seeded();
+            case "/instants": return Instant.now() + " " + Instant.now();
             case "/late": late(argument); return "";
             case "/mail": mail(); return "";
             case "/url": return new String(URI.create(argument).toURL().openStream().readAllBytes());

@@ -33,13 +33,13 @@ def probe_command(cell: Cell, argument: str) -> list[str]:
     return [JAVA, "-cp", ":".join((str(cell.root), *JARS)), "Probe", argument]
 
 
-def start(cell: Cell, agent: str | None, *history: str) -> Replica:
+def start(cell: Cell, agent: str | None, *history: str, **changes) -> Replica:
     description = cell.describe(http_address=ADDRESS, warm_up=[*map(Request, history)], request_timeout_ms=120_000)
     data, authority = description.environment["DATA"], description.environment["AUTHORITY"]
     variables = {"JAVA_TOOL_OPTIONS": tool_options(agent, authority, f"{data}/sessions")} if agent else {}
     command = probe_command(cell, f"{data}-tomcat")
     process = Process("java", command, environment=variables, ready_address=ADDRESS, stop_signal="SIGKILL")
-    return cell.start(replace(description, processes=[process], lane_directories=[]))
+    return cell.start(replace(description, processes=[process], lane_directories=[], **changes))
 
 
 @pytest.fixture(scope="module")
@@ -90,6 +90,15 @@ def test_replicas_differ_without_the_agent(cell: Cell) -> None:
     for replica in replicas:
         replica.stop()
     assert all(cold[name] != warm[name] for name in ("old", "new", "local", "uuid", "session", "math", "shuffle"))
+
+
+def test_the_instants_of_a_kept_server_do_not_repeat(cell: Cell, agent: str) -> None:
+    replicas = [start(cell, agent, keeps_server=True, read_prefixes=[]) for _ in range(2)]
+    context = cell.context()._replace(sequence=replicas[0].cursor())
+    first, second = (body(replica.execute(get("/instants"), context).reply) for replica in replicas)
+    for replica in replicas:
+        replica.stop()
+    assert (first, len(set(first.split()))) == (second, 2)
 
 
 def test_a_generator_with_a_seed_keeps_its_sequence(cell: Cell) -> None:

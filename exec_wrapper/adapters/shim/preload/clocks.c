@@ -86,8 +86,19 @@ static int64_t supervised_wall_ns(bool is_unique) {
 }
 
 /* Programs take the nanoseconds of the wall clock for unique. A JVM reads them more often in a new domain, where it
- * unpacks and compiles its application. */
-static bool must_be_unique(clockid_t clock) { return clock == CLOCK_REALTIME && strcmp(program_name, "java"); }
+ * unpacks and compiles its application. So there, only `Instant.now()` counts, and not during the start. */
+static bool must_be_unique(clockid_t clock) {
+    return clock == CLOCK_REALTIME && (strcmp(program_name, "java") || (self.reads_instant && page->guards_files));
+}
+
+/* The JDK's library imports this from the JVM. Both are loaded by then, but not for all to see. */
+int64_t JVM_GetNanoTimeAdjustment(void *environment, void *class, int64_t offset_s) {
+    static __typeof__(&JVM_GetNanoTimeAdjustment) next;
+    if (!next) next = dlsym(REAL(dlopen)("libjvm.so", RTLD_LAZY | RTLD_NOLOAD) ?: RTLD_NEXT, __func__);
+    self.reads_instant = true;
+    int64_t adjustment_ns = next(environment, class, offset_s);
+    return self.reads_instant = false, adjustment_ns;
+}
 
 static int read_clock(clockid_t clock, struct timespec *time, bool is_fine, const void *reader) {
     enum clock_kind kind = kind_of(clock);

@@ -51,6 +51,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     const void *reader;
     unsigned read_count, monotonic_read_count, empty_wait_count;
     bool feigns_fork; /* see FEIGN_FORK in hooks.c */
+    bool reads_instant; /* see clocks.c */
     bool is_root;     /* when it entered the request */
     struct shared_page *lane_page; /* in a database: the page of the connection's lane, unless that is lane 0 */
 } self;

@@ -42,13 +42,14 @@ static long note_changed_name(long result) {
     return result;
 }
 
-/* While the count stands still, no client has begun or completed a statement, and the adapter need not ask. */
-static void note_database_message(int fd) {
-    if (!is_database || !process_page || serves_sql_client()) return;
+/* While the count stands still, no client has begun or completed a statement, and the adapter need not ask.
+ * Returns whether the message has counted. */
+static bool note_database_message(int fd) {
+    if (!is_database || !process_page || serves_sql_client()) return false;
     struct ucred peer;
     socklen_t size = sizeof peer;
     int saved = errno;
-    if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &peer, &size) || peer.pid != process_page->adapter_pid)
-        __atomic_fetch_add(&process_page->database_messages, 1, __ATOMIC_SEQ_CST);
-    errno = saved;
+    bool counts = getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &peer, &size) || peer.pid != process_page->adapter_pid;
+    if (counts) __atomic_fetch_add(&process_page->database_messages, 1, __ATOMIC_SEQ_CST);
+    return errno = saved, counts;
 }

@@ -76,6 +76,13 @@ static void count_empty_wait(void) {
     if (is_daemon()) self.ticks_ns += 1000;
 }
 
+/* A request has only one synchronous worker, so the databases, Redis and its children can all see its waits. */
+static void share_waits(void) {
+    int64_t shown_ns = shown_wait_ns();
+    self.waited_ns -= shown_ns;
+    __atomic_fetch_add(&page->time_us, shown_ns / 1000, __ATOMIC_SEQ_CST);
+}
+
 static void end_wait(const struct wait *wait, bool has_expired) {
     if (wait->sleep) __sync_bool_compare_and_swap(&wait->sleep->thread, wait->thread, 0);
     if (!wait->length_ns && has_expired) count_empty_wait();
@@ -85,6 +92,7 @@ static void end_wait(const struct wait *wait, bool has_expired) {
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;
     if (is_database) return;
     if (has_expired) advance_to(wait->start_ns + wait->length_ns);
+    if (has_expired && is_same_request && process.is_synchronous && has_accepted() && wait->kind == FOR_TIME) share_waits();
 }
 
 /* The body of a function that waits. `call` may use `&wait.deadline`, and `has_expired` may use `result`. */

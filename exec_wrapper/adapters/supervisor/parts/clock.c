@@ -19,7 +19,7 @@ static void move_clocks(int64_t to_ns) {
 static void end_busy_wait(void) {
     if (page->clock_reads < SPIN_READS) return;
     int64_t step_ns = SECOND_NS / 50; /* at most the real time of that many reads */
-    page->clock_reads = 0;
+    page->clock_reads = page->wall_reads = 0; /* The runtime's share of the reads varies. */
     move_clocks(now_ns - now_ns % step_ns + step_ns);
 }
 
@@ -61,7 +61,7 @@ static bool read_clock(struct thread *one, struct user_regs_struct *call) {
     case SYS_clock_gettime:
         end_busy_wait();
         if (is_cpu_clock(call->rdi)) return false;
-        from_ns(is_wall_clock(call->rdi) ? wall_ns() : now_ns, time, 1);
+        from_ns(is_wall_clock(call->rdi) ? wall_ns() + page->wall_reads : now_ns, time, 1);
         return answer(call, write_memory(one, call->rsi, time, sizeof time));
     case SYS_gettimeofday:
         from_ns(wall_ns(), time, 1000);

@@ -80,11 +80,11 @@ static bool resolve_path(int directory, const char *path, int flags, char resolv
 
 /* Its first code maps the page, and then enters the program. The words at its end are filled in for each program. */
 extern const char vdso_start[], vdso_clock[], vdso_words[];
-struct vdso_words { uint64_t entry, monotonic, wall, reads; char path[256]; };
+struct vdso_words { uint64_t entry, monotonic, wall, reads, wall_reads; char path[256]; };
 __asm__(
     ".pushsection .rodata\n"
     "vdso_start:\n"
-    "   lea vdso_words+32(%rip), %rdi; mov $2, %esi; mov $2, %eax; syscall\n" /* open for reading and writing */
+    "   lea vdso_words+40(%rip), %rdi; mov $2, %esi; mov $2, %eax; syscall\n" /* open for reading and writing */
     "   mov %rax, %r8; movabs $" NUMBER(PAGE_ADDRESS) ", %rdi; mov $65536, %esi; mov $3, %edx\n"
     "   mov $0x100001, %r10d; xor %r9d, %r9d; mov $9, %eax; syscall\n" /* mmap, shared and without replacing */
     "   cmp %rax, %rdi; je 1f; ud2\n"
@@ -94,6 +94,7 @@ __asm__(
     "   mov vdso_words+24(%rip), %rax; incl (%rax); cmpl $" NUMBER(SPIN_READS) ", (%rax); jae 3f\n"
     "   mov vdso_words+8(%rip), %rax; mov (%rax), %rax; cmp $1, %edi; je 2f\n" /* CLOCK_MONOTONIC */
     "   test %edi, %edi; jne 3f; mov vdso_words+16(%rip), %rax; imul $1000, (%rax), %rax\n" /* CLOCK_REALTIME */
+    "   mov vdso_words+32(%rip), %rcx; mov (%rcx), %edx; incl (%rcx); add %rdx, %rax\n" /* see the shim's ticks.c */
     "2: xor %edx, %edx; mov $1000000000, %ecx; div %rcx; mov %rax, (%rsi); mov %rdx, 8(%rsi); xor %eax, %eax; ret\n"
     "3: mov $228, %eax; syscall; ret\n"
     "vdso_words:\n"
@@ -118,7 +119,8 @@ static uint64_t replace_vdso(uint64_t address, uint64_t entry) {
          {DT_VERSYM, {AT(versions)}}, {DT_VERDEF, {AT(version)}}},
         {{0}, {1, ELF64_ST_INFO(STB_GLOBAL, STT_FUNC), 0, 1, AT(code) + (vdso_clock - vdso_start), 0}},
         {1, 2, 1}, {0, 2}, {1, 0, 2, 1, VERSION_HASH, sizeof image.version}, {22}, "\0__vdso_clock_gettime\0LINUX_2.6"};
-    struct vdso_words words = {entry, mapped(shown_monotonic_ns), mapped(shown_wall_us), mapped(&page->clock_reads)};
+    struct vdso_words words = {entry, mapped(shown_monotonic_ns), mapped(shown_wall_us), mapped(&page->clock_reads),
+                               mapped(&page->wall_reads)};
     int file = strlen(page_path) < sizeof words.path ? open_path(AT_FDCWD, page_path, 0) : -1;
     if (file < 0) return 0;
     close(file), strcpy(words.path, page_path);

@@ -24,7 +24,7 @@ from tests.tiers import long, sample
 pytestmark = [pytest.mark.slow, pytest.mark.needs("apt-get", "dpkg-deb")]
 
 PATHS = ("/clock", "/tokens", "/maps", "/goroutines", "/files", "/child", "/spin", "/hashes", "/mapped")
-PATHS += ("/select", "/garbage", "/pipes", "/own-generator")
+PATHS += ("/select", "/garbage", "/pipes", "/own-generator", "/instants")
 NEWEST = RELEASES[-1]
 
 
@@ -88,6 +88,7 @@ def test_replicas_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo:
     assert first["/child"][1].startswith(f"{first['/child'][0] // 1_000_000}\n")
     assert first["/child"][1].endswith("<nil> 0s")
     assert first["/maps"][1] == second["/maps"][1]
+    assert len(set(first["/instants"][1].split())) == 3
     assert first["/hashes"][1] == "1000"
     assert [one["/mapped"][1] for one in (first, second)] == [f"{at} function not implemented" for at in (1, 2)]
     assert b"mapped" in second["/mapped"][2]
