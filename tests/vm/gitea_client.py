@@ -186,7 +186,8 @@ class Client:
 
     def view_page(self) -> None:
         repository, user = self._any()
-        pages = {f"/{user}": repository, "/explore/repos": "project", "/": "Gitea"}
+        profile = f"/{user}?tab=repositories&q={repository.split('/')[1]}"  # Its first page lists only the newest.
+        pages = {profile: repository, "/explore/repos": "project", "/": "Gitea"}
         if head := self.heads[repository]:
             pages |= {f"/{repository}": head[:10], f"/{repository}/commits/branch/main": head[:10]}
         if issues := self.issues[repository]:

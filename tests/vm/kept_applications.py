@@ -172,7 +172,7 @@ def gitea(program: str, work: Path, catalog: Catalog, driver: str) -> Iterator[t
 def disturb(cell: ProbeCell, visit: Visit, request_count: int) -> None:
     def visit_until(share: float) -> None:
         while (count := visit()) < share * request_count:
-            pass
+            print(f"{count} requests", end="\r", flush=True)
         print(f"{count} requests", flush=True)
 
     def visit_during(*words: str) -> None:
