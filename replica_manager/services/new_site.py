@@ -147,6 +147,11 @@ class NewSite:
         return f"spare proxy --listen {urlsplit(self.url).netloc}"
 
 
+def _withdrawn(declaration: re.Match[str]) -> str:
+    """A copy gets other code than the example, so only its owner can declare its server replaceable."""
+    return re.sub(r"(?m)^(?=server|reads)", "# ", declaration[0])
+
+
 def create_site(
     directory: Path,
     template: str,
@@ -180,6 +185,7 @@ def create_site(
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
     description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
+    description = re.sub(r'(?m)^server = "replaceable"\n(reads = .*\n)?', _withdrawn, description)
     if url and not client:
         description = _with_url(description, url)
     if locale is not None:
@@ -206,9 +212,8 @@ def create_site(
     if service.has_rules:
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
-    return NewSite(
-        (*contents, *generated), url or service.url, missing, has_gateway, None if client else service.is_kept
-    )
+    is_kept = None if client else load_description(directory / DESCRIPTION_FILE).is_kept
+    return NewSite((*contents, *generated), url or service.url, missing, has_gateway, is_kept)
 
 
 def with_swap(text: str, memory_mib: int) -> str:

@@ -28,7 +28,7 @@ ROOT_SETTINGS = {"help_option_names": spare.context_settings["help_option_names"
 """click caches the help option of a command at its first use, for all later tests in the process."""
 
 
-@pytest.mark.parametrize(("template", "kind"), [("python", "kept"), ("node", "kept"), ("wordpress", "replaceable")])
+@pytest.mark.parametrize(("template", "kind"), [("python", "kept"), ("django", "kept"), ("wordpress", "replaceable")])
 def test_a_new_web_site_is_told_its_kind_of_server(tmp_path: Path, template: str, kind: str) -> None:
     result = CliRunner().invoke(spare, ["service", "new", str(tmp_path), "--from", template])
     assert f"The server is {kind}" in result.output
