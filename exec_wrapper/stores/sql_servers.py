@@ -252,10 +252,12 @@ def postgresql_server(
     locale: str = DEFAULT_LOCALE,
     port: int = 0,
     password_file: str = "",
+    public_password: str = "",
 ) -> tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
     `locale` must be installed. It decides how text is sorted and classified, but not how values are printed.
+    Without either password, a login over TCP needs none.
 
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
@@ -267,50 +269,34 @@ def postgresql_server(
         raise UsageError(f"the database name {database!r} is reserved by PostgreSQL; choose another name")
     required = {**POSTGRESQL_REQUIRED, "unix_socket_directories": socket_directory}
     options = ["--{}={}".format(*item) for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
-    statements = [
-        "CREATE ROLE root SUPERUSER LOGIN",
-        f'CREATE ROLE "{user}" LOGIN',
-        f'ALTER DATABASE postgres OWNER TO "{user}"',
-    ]
-    if database != "postgres":
-        # Renaming saves a copy of the system catalogs, which every start would have to copy again.
-        statements.append(f'ALTER DATABASE postgres RENAME TO "{database}"')
-    rules = ["local all all " + authentication]
-    if password_file or port:
-        # A challenge would draw from the request's random stream, on only those replicas that have to connect.
-        rules.insert(0, f'local all "{user}" {"password" if password_file else "trust"}')
-    if port:
-        # Large objects are the only data that a user can store in another's database.
-        statements.append("REVOKE ALL ON FUNCTION lo_creat, lo_create, lo_from_bytea FROM PUBLIC")
-        if database != "postgres":  # Entry points connect to it to see whether the server is ready.
-            statements.append("CREATE DATABASE postgres STRATEGY file_copy")
-    programs = _POSTGRESQL_PROGRAMS[release]
+    programs, has_password = _POSTGRESQL_PROGRAMS[release], bool(password_file or public_password)
     postgres = programs + "/postgres"
-    initdb = [programs + "/initdb", "--no-sync", "--data-checksums"]
-    if user == "postgres":
-        initdb.append("--username=spare_superuser")
-    if (locale := locale_name(locale)) != DEFAULT_LOCALE:
-        initdb += ["--encoding=UTF8", "--lc-collate=" + locale, "--lc-ctype=" + locale]
-    initdb += ["--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
+    rules = ["local all all " + authentication]
+    if has_password or port:
+        # A challenge would draw from the request's random stream, on only those replicas that have to connect.
+        rules.insert(0, f'local all "{user}" {"password" if has_password else "trust"}')
+    statements = _postgresql_statements(database, user, has_port=bool(port))
     single_user = [postgres, "--single", "-F", "-D", "new", "--exit_on_error=on", "template1"]
     initialize = "\n  ".join(
         [
-            shlex.join(initdb) + " >/dev/null",
+            shlex.join(_initdb(programs, user, locale_name(locale))) + " >/dev/null",
             _piped(statements, single_user) + " >/dev/null",
             _piped(rules, ["cat"]) + " >new/pg_hba.conf",
             _piped(["local /^(.*)$ \\1", f'local root "{user}"'], ["cat"]) + " >new/pg_ident.conf",
         ]
     )
-    if password_file:
+    if has_password:
         initialize += _PROTECT_POSTGRESQL_USER.format(
             variable=PASSWORD_VARIABLE, user=user, single_user=shlex.join(single_user)
         )
+    environment = {_PORT_VARIABLE: str(port)} if port else {}
+    environment |= {PASSWORD_VARIABLE: public_password} if public_password else {}
     locks = [socket_directory + "/.s.PGSQL.5432.lock", directory + "/data/postmaster.pid"]
     process = Process(
         name="postgresql",
         command=[postgres, "-D", directory + "/data", *options],
         user="postgres",
-        environment={_PORT_VARIABLE: str(port)} if port else {},
+        environment=environment,
         secret_environment=password_variables(password_file),
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
         prepare_command=reset_command(directory, initialize) + locks,
@@ -321,7 +307,35 @@ def postgresql_server(
     )
     store_options = {"socket_directory": socket_directory, "database": database, "user": user}
     store_options |= {"password_file": password_file} if password_file else {}
+    store_options |= {"password": public_password} if public_password else {}
     return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
+
+
+def _initdb(programs: str, user: str, locale: str) -> list[str]:
+    command = [programs + "/initdb", "--no-sync", "--data-checksums"]
+    if user == "postgres":
+        command.append("--username=spare_superuser")
+    if locale != DEFAULT_LOCALE:
+        command += ["--encoding=UTF8", "--lc-collate=" + locale, "--lc-ctype=" + locale]
+    return [*command, "--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
+
+
+def _postgresql_statements(database: str, user: str, has_port: bool) -> list[str]:
+    """Return what creates the roles and the database."""
+    statements = [
+        "CREATE ROLE root SUPERUSER LOGIN",
+        f'CREATE ROLE "{user}" LOGIN',
+        f'ALTER DATABASE postgres OWNER TO "{user}"',
+    ]
+    if database != "postgres":
+        # Renaming saves a copy of the system catalogs, which every start would have to copy again.
+        statements.append(f'ALTER DATABASE postgres RENAME TO "{database}"')
+    if has_port:
+        # Large objects are the only data that a user can store in another's database.
+        statements.append("REVOKE ALL ON FUNCTION lo_creat, lo_create, lo_from_bytea FROM PUBLIC")
+        if database != "postgres":  # Entry points connect to it to see whether the server is ready.
+            statements.append("CREATE DATABASE postgres STRATEGY file_copy")
+    return statements
 
 
 def password_variables(password_file: str) -> dict[str, str]:
@@ -331,7 +345,9 @@ def password_variables(password_file: str) -> dict[str, str]:
 
 def read_password(options: Mapping[str, Any]) -> str:
     """Return the password with which a store logs in as its `user`, or an empty one."""
-    return Path(options["password_file"]).read_bytes().decode() if "password_file" in options else ""
+    if "password_file" in options:
+        return Path(options["password_file"]).read_bytes().decode()
+    return str(options.get("password", ""))
 
 
 def tcp_ports(processes: list[Process]) -> list[int]:

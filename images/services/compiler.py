@@ -26,7 +26,7 @@ from images.manifest import FINE_TIMES
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ContainerLayer, ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
-from images.services.databases import host_steps, script_files, script_steps, sql_databases, tcp_port
+from images.services.databases import host_steps, public_password, script_files, script_steps, sql_databases, tcp_port
 from images.services.front_key import VERIFYING_PACKAGE, public_half
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.nfs_image import define_nfs
@@ -345,7 +345,8 @@ def database_server(
         return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release, locale=database.locale)
     user, port = database.user or SERVICE_USER, tcp_port(kind, database, has_container)
     if kind == "postgresql":
-        server = partial(postgresql_server, locale=database.locale)
+        password = public_password(database, has_container)
+        server = partial(postgresql_server, locale=database.locale, public_password=password)
     else:
         server = partial(mariadb_server, has_time_zones=has_container)
     return server(database.database, user, settings, release=release, port=port, password_file=_password_file(database))
@@ -456,6 +457,8 @@ def _environment(service: ServiceDescription) -> dict[str, str]:
     }
     if outside.hosts(service, "https"):
         environment["NODE_EXTRA_CA_CERTS"] = outside.AUTHORITY_PATH
+    if password := public_password(service.postgresql, service.container is not None):
+        environment["PGPASSWORD"] = password
     if service.mariadb and service.container:
         environment |= {**_MARIADB_11_CLIENT_VARIABLES, "MARIADB_HOME": _MARIADB_HOME}
     elif _has_mariadb_11(service):

@@ -41,6 +41,16 @@ def tcp_port(kind: str, database: Database, has_container: bool = False) -> int:
     return database.port or (_USUAL_PORTS[kind] if is_needed else 0)
 
 
+def public_password(database: Database | None, has_container: bool) -> str:
+    """Return what PostgreSQL's clients must send over TCP if the description has neither `password` nor `trust`.
+
+    Its protocol has no empty password, and with `trust` the server would never see a wrong one.
+    """
+    if database is None or database.serve or database.password or database.trust:
+        return ""
+    return "none" if tcp_port("postgresql", database, has_container) else ""
+
+
 def host_steps(service: ServiceDescription) -> list[RecipeStep]:
     """Return the step that adds the databases' names to `/etc/hosts`."""
     databases = (service.mariadb, service.postgresql, service.redis)

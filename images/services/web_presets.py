@@ -17,6 +17,7 @@ from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.containers.guest_description import application
 from images.java_agent.installation import JAVA_SESSIONS
 from images.services import htaccess, java_preset
+from images.services.databases import public_password
 from images.services.schema import (
     SENDMAIL_PROGRAM,
     SERVICE_USER,
@@ -636,6 +637,7 @@ def _directives(service: ServiceDescription, apache: Apache) -> Iterator[str]:
         *("MKL_CBWR", "ATEN_CPU_CAPABILITY", "ONEDNN_MAX_CPU_ISA"),
     )
     own = (*service.environment, *(() if service.redis is None else ("REDIS_URL",)))
+    own += ("PGPASSWORD",) if public_password(service.postgresql, has_container=False) else ()
     yield "  PassEnv " + " ".join(("LANG", "SITE_URL", "PYTHONDONTWRITEBYTECODE", *hooks, *own))
     yield htaccess.apache_directives(apache.config)
     for prefix, program in apache.cgi.items():

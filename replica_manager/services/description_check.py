@@ -29,7 +29,7 @@ from images.services.compiler import (
     source_files,
     split_refusal,
 )
-from images.services.databases import ADDRESS, SCRIPT_SUFFIXES, sql_databases, tcp_port
+from images.services.databases import ADDRESS, SCRIPT_SUFFIXES, public_password, sql_databases, tcp_port
 from images.services.nfs_image import disk_mib_min
 from images.services.schema import (
     DESCRIPTION_FILE,
@@ -523,11 +523,10 @@ def check_database_access(service: ServiceDescription, directory: Path, report: 
     for kind, database in sql_databases(service).items():
         if database.trust and (kind == "mariadb" or database.password):
             report.error((kind, "trust"), "applies only to [postgresql] without `password`", "remove it")
-        has_port = tcp_port(kind, database, service.container is not None)
-        if kind == "postgresql" and has_port and not (database.password or database.trust):
+        if kind == "postgresql" and public_password(database, service.container is not None):
             hint = 'write password = "db_password", and put the password into secrets/db_password'
             hint += "; or write trust = true if the original server checks none"
-            report.warning((kind,), "has no `password`, so it admits a login with any password", hint)
+            report.warning((kind,), "has no `password`, so a login with the application's own password fails", hint)
         for index, script in enumerate(database.init):
             if not script.endswith(SCRIPT_SUFFIXES):
                 report.error((kind, "init", index), f"{script} is not a script", "name a .sql, .sql.gz or .sh file")

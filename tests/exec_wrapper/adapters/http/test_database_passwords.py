@@ -13,8 +13,9 @@ from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.protocol.description import Description, StoreSpec
 from exec_wrapper.stores.mariadb import store as mariadb
 from exec_wrapper.stores.postgresql import store as postgresql
-from images.services.databases import script_steps
-from images.services.schema import Database, ServiceDescription
+from images.services.compiler import compile_description
+from images.services.databases import public_password, script_steps
+from images.services.schema import Database, Node, ServiceDescription
 from replica_manager.deploy.machine.loopback_ports import free_port
 from tests.exec_wrapper.database_servers import NEEDS, SERVERS
 from tests.needs import need
@@ -94,3 +95,22 @@ def test_an_import_and_a_first_start_script_log_in(server):
     (step,) = script_steps(ServiceDescription("shop", **{server.kind: section}), str(server.root))
     server.service.run_step(step)
     assert server.run("SELECT id FROM notes") == (7,)
+
+
+def test_without_a_password_postgresql_admits_only_a_client_that_has_none(shim_library):
+    need(*NEEDS["postgresql"])
+    section = Database("shop", port=free_port())
+    variables = compile_description(
+        ServiceDescription("shop", node=Node("app.js", "/srv"), postgresql=section)
+    ).environment
+    with scratch_directory() as root, pytest.MonkeyPatch.context() as patch:
+        places, password = (f"{root}/db", f"{root}/sockets"), public_password(section, has_container=False)
+        process, store = SERVERS["postgresql"]("shop", "shop", {}, *places, port=section.port, public_password=password)
+        description = Description("shop", "unix:/none", processes=[process], stores=[store], shim_path=shim_library)
+        with closing(Service(replace(description, run_directory=f"{root}/run"))) as service:
+            service.start_databases()
+            server = Server("postgresql", "shop", section.port, root, service, store)
+            patch.setenv("PGPASSWORD", variables["PGPASSWORD"])
+            assert server.run("SELECT 1", password=None) == (1,)
+            with pytest.raises(ERRORS, match="authentication failed"):
+                server.run("SELECT 1", "wrong")
