@@ -48,7 +48,7 @@ static bool on_call(struct thread *one) {
     one->pipe = S_ISFIFO(used_file.st_mode) ? used_file.st_ino : 0;
     if (one->id != asker) note_call(one);
     if (one->id != turn) return false;
-    await_others();
+    await_others(one);
     may_have_woken = is_exchanging(one) && !S_ISREG(used_file.st_mode), last_pipe = one->pipe;
     return stops_at_point(one) || (number == SYS_fcntl && ++one->lock_count >= LOCKS_MAX);
 }

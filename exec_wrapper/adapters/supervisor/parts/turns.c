@@ -93,13 +93,29 @@ static bool is_exposed(const struct thread *one) {
     return !one->is_held && one->id != turn && one->is_in_call && one->pipe == last_pipe && is_exchanging(one);
 }
 
-/* Waits for those whom the last call may have woken. A command during a run means that the adapter has given up on it. */
-static void await_others(void) {
+/* Returns a copy of the socket on which the thread's call expects the reply of a database, or -1. */
+static int awaited_socket(const struct thread *one) {
+    const struct user_regs_struct *call = &one->entry;
+    struct pollfd polled = {call->rdi, POLLIN};
+    bool is_poll = call->orig_rax == SYS_poll && call->rsi == 1;
+    if (!has_sent || !one->is_sending || !(is_poll || call->orig_rax == SYS_recvfrom)) return -1;
+    if (is_poll && !read_memory(one, call->rdi, &polled, sizeof polled)) return -1;
+    return polled.events & POLLOUT ? -1 : borrow(one->process, polled.fd);
+}
+
+/* Waits for those whom the last call may have woken. A command during a run means that the adapter has given up on it.
+ * Until an expected reply has arrived, most scans would be in vain. */
+static void await_others(const struct thread *one) {
     enum { PAUSE_NS_MAX = 2000000 };
+    int awaited = awaited_socket(one);
+    struct pollfd sources[] = {{control, POLLIN}, {awaited, POLLIN}};
     for (long pause_ns = 10000; (has_sent || may_have_woken) && !are_idle(is_exposed, has_sent);) {
-        if (ppoll(&(struct pollfd){control, POLLIN}, 1, &(struct timespec){0, pause_ns}, NULL) > 0) break;
+        ppoll(sources, COUNT(sources), &(struct timespec){0, sources[1].fd < 0 ? pause_ns : PAUSE_NS_MAX}, NULL);
+        if (sources[0].revents) break;
+        if (sources[1].revents) sources[1].fd = -1;
         pause_ns += pause_ns < PAUSE_NS_MAX ? pause_ns / 4 : 0;
     }
+    if (awaited >= 0) close(awaited);
     has_sent = may_have_woken = false;
 }
 
