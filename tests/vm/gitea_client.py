@@ -184,6 +184,15 @@ class Client:
         wanted = [(title, len(comments)) for title, comments in self.issues[repository]]
         assert sorted((one["title"], one["comments"]) for one in listed) == sorted(wanted[-50:])
 
+    def read_issue(self) -> None:
+        if repositories := [name for name, issues in self.issues.items() if issues]:
+            issues = self.issues[repository := self._random.choice(repositories)]
+            at = self._random.randrange(len(issues))
+            self.counts["read_issue"] += 1
+            path = f"/repos/{repository}/issues/{at + 1}"
+            comments = [one["body"] for one in self.api("", "GET", f"{path}/comments")]
+            assert (self.api("", "GET", path)["title"], comments) == issues[at]
+
     def view_page(self) -> None:
         repository, user = self._any()
         profile = f"/{user}?tab=repositories&q={repository.split('/')[1]}"  # Its first page lists only the newest.

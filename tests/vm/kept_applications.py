@@ -153,6 +153,8 @@ def gitea(program: str, work: Path, catalog: Catalog, driver: str) -> Iterator[t
 
     def visit() -> int:
         client.mix(20)
+        for _ in range(50):  # Most of the mix starts git, and takes ten times as long.
+            client.read_issue()
         client.read_issues()
         assert not client.counts["refused"]
         return client.counts["requests"]
@@ -167,6 +169,7 @@ def gitea(program: str, work: Path, catalog: Catalog, driver: str) -> Iterator[t
         client = gitea_client.Client(int(cell.config.gateway.address.rpartition(":")[2]), work / "client")
         yield cell, visit
         client.check_all()
+        print(dict(client.counts))
 
 
 def disturb(cell: ProbeCell, visit: Visit, request_count: int) -> None:
