@@ -202,17 +202,10 @@ static long read_run_count(const struct thread *one) {
     return count ? run_ns + count : 0;
 }
 
-/* Returns whether a sleeping thread has neither been woken nor run. These two files cost half as much as its state. */
-static bool is_undisturbed(const struct thread *one) {
-    if (one->is_hot || one->is_held || one->is_expiring || one->state != 'S' || !one->run_count) return false;
-    char first = *text_of(one->call_file);
-    return '0' <= first && first <= '9' && read_run_count(one) == one->run_count;
-}
-
 /* Returns whether a thread is blocked or stopped. It is hot afterwards if it has run since the last call. It may be
  * forgotten. */
 static bool is_blocked(struct thread *one) {
-    if ((one->is_settled && !one->is_hot) || is_undisturbed(one)) return true;
+    if (one->is_settled && !one->is_hot) return true;
     const char *brief = strrchr(text_of(one->stat_file), ')');
     if (!brief) return forget_thread(one), false;
     char state = brief[2];
