@@ -32,7 +32,7 @@ def test_a_mistake_in_the_last_line(tmp_path, text, words):
 @pytest.mark.parametrize(("key", "count"), [("", 0), ('host = "db"', 1), ('user = "shop"', 1), ("port = 5432", 1)])
 def test_postgresql_takes_no_unchecked_login_over_tcp_by_default(tmp_path, key, count):
     findings = check_description(written(tmp_path, SITE.replace("trust = true", key)))
-    assert ["any password" in finding.message for finding in findings] == [True] * count
+    assert ["has no `password`" in finding.message for finding in findings] == [True] * count
 
 
 def test_only_a_database_that_asks_for_it_gets_a_port_and_a_name(tmp_path):

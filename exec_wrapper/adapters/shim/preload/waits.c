@@ -81,6 +81,7 @@ static void share_waits(void) {
     int64_t shown_ns = shown_wait_ns();
     self.waited_ns -= shown_ns;
     __atomic_fetch_add(&page->time_us, shown_ns / 1000, __ATOMIC_SEQ_CST);
+    page->start_time_us += shown_ns / 1000;
 }
 
 static void end_wait(const struct wait *wait, bool has_expired) {

@@ -26,6 +26,7 @@ def test_only_a_change_of_rows_takes_time(site):
 
 
 def test_a_database_sees_the_sleep_of_the_worker(site):
-    reply = site.execute(f"[{site.now}, time.sleep(1.1) or {site.now}, int(time.time())]").reply
-    before, after, own = ast.literal_eval(body(reply))
-    assert after == own == before + 1
+    file = "(notes / 'late').write_text('x') and int((notes / 'late').stat().st_mtime)"
+    reply = site.execute(f"[{site.now}, time.sleep(1.1) or {site.now}, int(time.time()), {file}]").reply
+    before, *after = ast.literal_eval(body(reply))
+    assert after == [before + 1] * 3
