@@ -1,6 +1,7 @@
 """The files and users of a container image. An *inner* path is one as the container sees it."""
 
 import os
+import shutil
 import stat
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -121,6 +122,14 @@ class Tree:
         """Remove a file if it exists."""
         with suppress(FileNotFoundError), self._directory(self.resolve(os.path.dirname(inner))) as directory:
             os.unlink(os.path.basename(inner), dir_fd=directory)
+
+    def remove_with_content(self, inner: str) -> None:
+        """Like `remove`, but also for a directory."""
+        try:
+            self.remove(inner)
+        except IsADirectoryError:
+            with self._directory(self.resolve(os.path.dirname(inner))) as directory:
+                shutil.rmtree(os.path.basename(inner), dir_fd=directory)
 
     def files(self, top: str = "/", skipped: Collection[str] = ()) -> Iterator[tuple[str, "os.DirEntry[str]"]]:
         """Yield all but directories below `top`, with their inner paths. `skipped` has paths of the guest."""

@@ -164,7 +164,7 @@ class Runner:
         members = groups.decode_envelope(request)
         outcome = self._execute_one(request, context) if members is None else self._execute_group(members, context)
         self._upkeep.notifications.keep(context.sequence)
-        self._service.cache_files.settle(self._service.shim.file_time_us())
+        self._service.cache_files.settle()
         self._upkeep.lanes.note_update(outcome.update)
         if outcome.update:
             self._daemons.note_update(context.sequence)

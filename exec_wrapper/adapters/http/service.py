@@ -129,8 +129,8 @@ class Service:
         self.container: RunningContainer | None = None
         if description.container:
             self.container = first.container if first else RunningContainer(description)
-        self.cache_files: CacheFiles = first.cache_files if first else CacheFiles(description)
-        self.unreplicated = UnreplicatedFiles(description, self.shim, self.cache_files)
+        self.cache_files: CacheFiles = first.cache_files if first else CacheFiles(description, self.shim)
+        self.unreplicated = UnreplicatedFiles(description, self.shim)
         self.launcher = Launcher(description, self.shim, self.container)
         is_kept = serves and description.keeps_server  # The application then runs like a daemon, and not here.
         databases = [ServiceProcess(spec, self.launcher) for spec in description.processes if spec.is_database]
@@ -505,6 +505,8 @@ class Service:
             self.kill_application()
             disk.delete_scratch_files()
             raise
+        finally:
+            self.cache_files.note_lane(self.shim, self.tag)
 
     def await_served(self, deadline_s: float) -> Callable[[OnWait], None]:
         """At the start of a daemon's run, return a function that waits until the server has served the daemon."""

@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 
 from exec_wrapper.adapters.container.tree import Tree
 from exec_wrapper.adapters.errors import UnreplicatedWrite, UnseenMapping, WorkerCrashed
-from exec_wrapper.adapters.http.caches import CacheFiles
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.image_interface import GUARD_VARIABLE, OUTSIDE_DOMAIN_VARIABLE
@@ -25,10 +24,9 @@ _LOCK_BYTES_MAX = 16
 class UnreplicatedFiles:
     """Guards the files outside the stores for one lane."""
 
-    def __init__(self, description: Description, shim: Shim, caches: CacheFiles) -> None:
+    def __init__(self, description: Description, shim: Shim) -> None:
         container = description.container
         self._shim, self._stores = shim, selections(description)
-        self._caches = caches
         self._tree = Tree(container.root) if container else None
         self._is_on = OUTSIDE_DOMAIN_VARIABLE not in os.environ or GUARD_VARIABLE in os.environ
         """It is off in most instances of a rehearsal, which watches these writes and names them all."""
@@ -53,18 +51,19 @@ class UnreplicatedFiles:
         finally:
             error, _ = self.take_error()
             self._shim.guard_files(False)
+            self._shim.mark_started(False)
         if error:
             raise error
 
     def begin_guard(self) -> None:
         """Guard the rest of the present block of `guarded`. Raises `UnreplicatedWrite` for a lasting mapping."""
+        self._shim.mark_started(True)
         if self._is_on:
             self._refuse_lasting_mappings()
             self._shim.guard_files(True)
 
     def take_error(self) -> tuple[WorkerCrashed | None, list[str]]:
         """Remove the data that was left since the last call. Return what `guarded` would raise, and those paths."""
-        self._caches.note(self._shim.take_cache_paths())
         report = self._shim.take_file_report()
         removed = [path for path in report.new_paths if self._remove_data(path)]
         if report.is_mapping_refused:

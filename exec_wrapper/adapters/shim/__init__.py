@@ -199,8 +199,7 @@ class _Page(ctypes.Structure):
         ("excluded_paths", c_uint8 * 1536),
         ("mapped_path_bytes", c_uint32),
         ("mapped_paths", c_uint8 * 4096),
-        ("cache_path_bytes", c_uint32),
-        ("cache_paths", c_uint8 * 2048),
+        ("has_started", c_uint8),
         ("mapped_inodes", c_uint8 * 128),
         ("has_mapped_inodes", c_uint8),
         ("guards_files", c_uint8),
@@ -209,6 +208,9 @@ class _Page(ctypes.Structure):
         ("refused_path", c_char * 256),
         ("new_paths", c_uint8 * 3072),
         ("sql", SqlFields),
+        ("cache_path_bytes", c_uint32),
+        ("cache_hashes", c_uint64 * 256),
+        ("cache_paths", c_uint8 * (4 << 20)),
     )
 
 
@@ -443,6 +445,10 @@ class Shim:
         """Say whether requests are kept from changing the other paths."""
         self._page.guards_files = is_on
 
+    def mark_started(self, has_started: bool) -> None:
+        """Say whether the start of the running server is over; see `must_be_unique` in preload/clocks.c."""
+        self._page.has_started = has_started
+
     def mapped_paths(self) -> list[str]:
         """Return the other paths that were mapped as shared and writable while they were not guarded."""
         return _paths(self._page.mapped_paths) if self._page.mapped_path_bytes else []
@@ -452,13 +458,15 @@ class Shim:
         self._page.mapped_path_bytes = 0
 
     def take_cache_paths(self) -> list[str]:
-        """Return the directories with caches or temporary files that were written to since the last call."""
-        if not self._page.cache_path_bytes:
+        """Return the cached and temporary files that were written since the last call."""
+        size = min(self._page.cache_path_bytes, _Page.cache_paths.size)
+        if not size:
             return []
-        paths = _paths(self._page.cache_paths)
-        ctypes.memset(self._page.cache_paths, 0, _Page.cache_paths.size)
+        packed = self._memory[_Page.cache_paths.offset : _Page.cache_paths.offset + size]
+        ctypes.memset(self._page.cache_paths, 0, size)
+        ctypes.memset(self._page.cache_hashes, 0, _Page.cache_hashes.size)
         self._page.cache_path_bytes = 0
-        return paths
+        return [os.fsdecode(path) for path in packed.split(b"\0") if path]
 
     def take_file_report(self) -> FileReport:
         """Return what has happened to guarded paths since the last call."""

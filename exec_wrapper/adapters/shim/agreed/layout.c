@@ -88,8 +88,7 @@ struct shared_page {
     char excluded_paths[1536];
     uint32_t mapped_path_bytes;
     char mapped_paths[4096];
-    uint32_t cache_path_bytes;
-    char cache_paths[2048];
+    uint8_t has_started;
     uint8_t mapped_inodes[128], has_mapped_inodes;
     uint8_t guards_files, is_mapping_refused;
     uint32_t new_path_bytes;
@@ -128,6 +127,11 @@ struct shared_page {
     uint8_t command_uses;        /* a bit for each `enum subject` that a management command has used */
     uint8_t has_prepared;        /* the step has run PREPARE or DEALLOCATE, perhaps in a function */
     uint8_t kept_plans_max;      /* see sql/limits.py */
+
+    /* See `note_cache`. Only the part that is used takes memory. */
+    _Alignas(int64_t) uint32_t cache_path_bytes;
+    uint64_t cache_hashes[256];
+    char cache_paths[4 << 20];
 };
 
 static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED); }

@@ -46,14 +46,9 @@ static bool is_among_logs(const char *path) {
 /* Such a file may still be data, unless it is older or was opened for appending. */
 static bool could_be_log(const char *path) { return is_named_like_log(path) || is_among_logs(path); }
 
-/* Returns how long the path of the directory with a cache or temporary files is that has this file, or 0. */
-static size_t cache_length(const char *path) {
-    static const char *const names[] = {"/cache/", "/caches/", "/.cache/"}, *const tops[] = {"/tmp", "/var/tmp", "/dev/shm"};
-    for (size_t at = 0; at < sizeof names / sizeof *names; at++)
-        if (strstr(path, names[at])) return strstr(path, names[at]) - path + strlen(names[at]) - 1;
-    for (size_t at = 0; at < sizeof tops / sizeof *tops; at++)
-        if (is_below(path, tops[at])) return strlen(tops[at]);
-    return 0;
+static bool is_in_cache(const char *path) {
+    bool is_temporary = MATCHES_ANY(is_below, path, "/tmp", "/var/tmp", "/dev/shm");
+    return is_temporary || MATCHES_ANY(strstr, path, "/cache/", "/caches/", "/.cache/");
 }
 
 static bool is_in_disposable_place(const char *path) {
@@ -103,14 +98,15 @@ static bool refuse_path(const char *path) {
     return true;
 }
 
-/* Call this when a guarded request writes a file. A cache may describe the stores; see http/caches.py. */
+/* Call this when a guarded request writes a file or names a directory. A cache may describe the stores, unlike compiled
+ * code, a log or a lock. See http/caches.py. */
 static void note_cache(const char *path) {
-    char top[PATH_MAX];
-    size_t size = cache_length(path);
-    if (!size || is_declared(path) || MATCHES_ANY(strstr, path, "/__pycache__/", "/templates_c/")) return;
-    memcpy(top, path, size), top[size] = 0;
-    if (has_path(top, page->cache_paths)) return;
-    add_path(top, page->cache_paths, sizeof page->cache_paths, &page->cache_path_bytes);
+    if (!is_in_cache(path) || is_declared(path) || MATCHES_ANY(strstr, path, "/__pycache__", "/templates_c")) return;
+    if (is_named_like_log(path) || MATCHES_ANY(has_ending, path, ".lock", ".pid")) return;
+    uint64_t hash = hash_text(HASH_START, path), *known = &page->cache_hashes[hash % (sizeof page->cache_hashes / sizeof hash)];
+    if (*known == hash) return;
+    *known = hash;
+    add_path(path, page->cache_paths, sizeof page->cache_paths, &page->cache_path_bytes);
     if (page->cache_path_bytes >= sizeof page->cache_paths) refuse_path(path);
 }
 
@@ -170,9 +166,9 @@ static void note_new_file(int directory, const char *path, bool may_be_log) {
     size_t bit = status.st_ino % MAPPED_BITS;
     bool may_be_mapped = *path && (S_ISDIR(status.st_mode) ? page->has_mapped_inodes : page->mapped_inodes[bit / 8] >> bit % 8 & 1);
     bool is_watched = page->guards_files && !S_ISDIR(status.st_mode);
-    if (!(may_be_mapped || is_watched) || !resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved)) return;
+    if (!(may_be_mapped || page->guards_files) || !resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved)) return;
     if (may_be_mapped && is_in_store(resolved)) count(&page->mapping_count);
-    if (is_watched) note_cache(resolved);
+    if (page->guards_files) note_cache(resolved);
     if (!is_watched || !is_guarded(resolved) || (may_be_log && could_be_log(resolved)) || is_listed_as_new(resolved)) return;
     add_path(resolved, page->new_paths, sizeof page->new_paths, &page->new_path_bytes);
     if (is_list_full()) refuse_path(resolved);

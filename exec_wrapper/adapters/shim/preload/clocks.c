@@ -88,7 +88,7 @@ static int64_t supervised_wall_ns(bool is_unique) {
 /* Programs take the nanoseconds of the wall clock for unique. A JVM reads them more often in a new domain, where it
  * unpacks and compiles its application. So there, only `Instant.now()` counts, and not during the start. */
 static bool must_be_unique(clockid_t clock) {
-    return clock == CLOCK_REALTIME && (strcmp(program_name, "java") || (self.reads_instant && page->guards_files));
+    return clock == CLOCK_REALTIME && (strcmp(program_name, "java") || (self.reads_instant && page->has_started));
 }
 
 /* The JDK's library imports this from the JVM. Both are loaded by then, but not for all to see. */

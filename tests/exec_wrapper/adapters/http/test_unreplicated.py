@@ -33,7 +33,7 @@ def top():
 
 @pytest.fixture(scope="module")
 def site(shim_library, top):
-    with running(shim_library, excluded_paths=[f"{top}/out/*.png"]) as site:
+    with running(shim_library, excluded_paths=[f"{top}/out/*.png", f"{top}/out/cache/*.php"]) as site:
         yield site
 
 
@@ -116,12 +116,10 @@ def cached(out):
 def test_a_cache_does_not_outlive_the_state_that_it_describes(site, out):
     for name in ("shipped", "rewritten"):
         (out / "cache" / name).write_text("old")
-    execute(site, out, "(out / 'cache/earlier').write_text('x')")
-    writes = (
-        "(notes / 'undone').touch(), (out / 'cache/undone').write_text('x'), (out / 'cache/rewritten').write_text('x')"
-    )
+    execute(site, out, "((out / 'cache/earlier').touch(), (out / 'cache/excluded.php').write_text('x'))")
+    writes = "(notes / 'undone').touch(), (out / 'cache/undone').mkdir(), (out / 'cache/rewritten').write_text('x')"
     assert REFUSED in execute(site, out, f"({writes}, (out / 'new').touch())").reply
-    assert cached(out) == ["earlier", "shipped"]
+    assert cached(out) == ["earlier", "excluded.php", "shipped"]
     sequence = site.adapter.cursor()
     update = site.execute("(notes / 'applied').write_text(str(os.urandom(8)))").update
     site.adapter.rewind(sequence)
@@ -129,7 +127,7 @@ def test_a_cache_does_not_outlive_the_state_that_it_describes(site, out):
     execute(site, out, "(out / 'cache/later').write_text('x')")
     sequence = site.adapter.cursor()
     site.adapter.apply_updates([SequencedUpdate(sequence, update)], sequence)
-    assert body(execute(site, out, "os.listdir(out / 'cache')").reply) == "['shipped']"
+    assert body(execute(site, out, "os.listdir(out / 'cache')").reply) == "['excluded.php', 'shipped']"
 
 
 def test_a_read_is_declined(site, out):
