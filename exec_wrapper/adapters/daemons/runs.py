@@ -8,6 +8,7 @@ import subprocess
 import time
 from collections import deque
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -140,6 +141,7 @@ class Daemons:
         if (daemon := self._kept.pop(name, None)) is not None:
             daemon.kill()
         self._before_command.pop(name, None)
+        self._service.cache_files.remove_of_daemon(name)
         for inner in self._own_leftovers.pop(name, ()):
             assert self._service.container is not None
             self._service.container.tree.remove(inner)
@@ -245,7 +247,8 @@ class Daemons:
                 life = life._replace(is_cron=life.is_cron or parking.is_cron(daemon.programs))
             elif not daemon.calls and daemon.is_ahead(rules.last_time_us(life, now_us)) and life == before:
                 return self._keeper.ledger.end_run(execution, _reply(life.token, rules.WAIT_MS_MIN), None, life.token)
-            with daemon.keeping_sessions():
+            with daemon.keeping_sessions(), ExitStack() as stack:
+                stack.callback(self._service.cache_files.note_daemon, name)
                 ending = self._run(daemon, execution, life, has_changed)
             if step is Step.START and not ending.has_exited:  # A script may have started cron.
                 life = life._replace(is_cron=parking.is_cron(daemon.programs))

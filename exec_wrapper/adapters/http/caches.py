@@ -4,7 +4,8 @@ The shim lists what requests write there; see agreed/unreplicated.c. Paths are a
 """
 
 import os
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,8 +14,8 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
 
-_PRIVATE = ("/tmp", "/var/tmp")  # noqa: S108
-"""Each additional lane has its own."""
+_PRIVATE = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108
+"""An additional lane may have its own."""
 
 
 class CacheFiles:
@@ -28,35 +29,50 @@ class CacheFiles:
         with suppress(FileNotFoundError):
             self._settled.update(map(os.fsdecode, self._list.read_bytes().split(b"\0")[:-1]))
         self._recent: set[str] = set()
+        self._of_daemons: defaultdict[str, set[str]] = defaultdict(set)
+        self._pruned_count = len(self._settled)
 
     def note_lane(self, shim: Shim, tag: int) -> None:
         """Call this after a request. No write of the first lane could correct another's private files, so they go."""
-        paths = shim.take_cache_paths()
-        if paths and shim is not self._shim:
-            private = {path for path in paths if any(is_below(path, top) for top in _PRIVATE)}
-            for process_id in process_table.tagged(tag)[:1] if private else ():
-                _remove(Tree(f"/proc/{process_id}/root"), private)
-            paths = [path for path in paths if path not in private]
-        self._recent.update(paths)
+        paths = set(shim.take_cache_paths())
+        if shim is not self._shim and (private := _private(paths)):
+            paths -= private
+            for process_id in process_table.tagged(tag)[:1]:  # It lives on, and may remember its directories.
+                _remove(Tree(f"/proc/{process_id}/root").remove, private)
+        self._recent |= paths
+
+    def remove_copies(self) -> None:
+        """Call this in the mounts of a container's new lane, which has a copy of the first lane's private files."""
+        _remove(self._tree.remove_with_content, _private(self._settled | self._recent))
+
+    def note_daemon(self, name: str) -> None:
+        """Call this after a daemon's run. Its files are a part of its memory, and last as long as that."""
+        self._of_daemons[name].update(self._shim.take_cache_paths())
+        self._of_daemons[name] = self._present(self._of_daemons[name])
+
+    def remove_of_daemon(self, name: str) -> None:
+        """A daemon has ended."""
+        _remove(self._tree.remove_with_content, self._of_daemons.pop(name, ()))
 
     def settle(self) -> None:
         """The requests so far are kept."""
-        if not (recent := self._take_recent()):
+        new, mode = self._present(self._take_recent() - self._settled), "ab"
+        if not new:
             return
-        present = {path for path in recent if os.path.lexists(self._tree.root + path)}
-        if new := present - self._settled:
-            with self._list.open("ab") as file:
-                file.writelines(os.fsencode(path) + b"\0" for path in new)
-        self._settled -= recent
-        self._settled |= present
+        self._settled |= new
+        if len(self._settled) > 2 * self._pruned_count:
+            new = self._settled = self._present(self._settled)
+            self._pruned_count, mode = len(new), "wb"
+        with self._list.open(mode) as file:
+            file.writelines(os.fsencode(path) + b"\0" for path in new)
 
     def remove_recent(self) -> None:
         """The requests since `settle` are undone."""
-        _remove(self._tree, self._take_recent())
+        _remove(self._tree.remove_with_content, self._take_recent())
 
     def remove_all(self) -> None:
         """The stores have changed without the service."""
-        _remove(self._tree, self._settled | self._take_recent())
+        _remove(self._tree.remove_with_content, self._settled | self._take_recent())
         self._settled.clear()
         self._list.unlink(missing_ok=True)
 
@@ -64,8 +80,15 @@ class CacheFiles:
         recent, self._recent = self._recent, set()
         return recent.union(self._shim.take_cache_paths())
 
+    def _present(self, paths: set[str]) -> set[str]:
+        return {path for path in paths if os.path.lexists(self._tree.root + path)}
 
-def _remove(tree: Tree, paths: Iterable[str]) -> None:
+
+def _private(paths: set[str]) -> set[str]:
+    return {path for path in paths if any(is_below(path, top) for top in _PRIVATE)}
+
+
+def _remove(remove: Callable[[str], None], paths: Iterable[str]) -> None:
     for path in paths:
-        with suppress(NotADirectoryError):
-            tree.remove_with_content(path)
+        with suppress(OSError):  # It is a directory that must stay, or the request could not write there either.
+            remove(path)

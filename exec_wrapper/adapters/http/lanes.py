@@ -331,6 +331,7 @@ class Lanes:
         mounts.enter_private_namespace()
         if container:
             container.view.separate_lane(map(os.path.dirname, container.spec.leftovers))
+            self._service.cache_files.remove_copies()
         for path in directories:
             mounts.mount_empty(path)
         for path in self._paths:

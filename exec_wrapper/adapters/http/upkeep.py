@@ -399,8 +399,7 @@ class Upkeep:
             return True
         finally:
             self.notifications.forget_from()
-        if has_changed:
-            self.service.cache_files.remove_recent()
+        self.service.cache_files.remove_recent()  # They may have rows of a transaction that was rolled back.
         if self.memory and (has_changed or self.description.keeps_server):  # A command may have called that server.
             self.memory.forget_from(self.state.cursor())
         return has_changed

@@ -101,7 +101,8 @@ static bool refuse_path(const char *path) {
 /* Call this when a guarded request writes a file or names a directory. A cache may describe the stores, unlike compiled
  * code, a log or a lock. See http/caches.py. */
 static void note_cache(const char *path) {
-    if (!is_in_cache(path) || is_declared(path) || MATCHES_ANY(strstr, path, "/__pycache__", "/templates_c")) return;
+    if (!is_in_cache(path) || !is_in_disposable_place(path) || is_declared(path)) return;
+    if (MATCHES_ANY(strstr, path, "/__pycache__", "/templates_c")) return;
     if (is_named_like_log(path) || MATCHES_ANY(has_ending, path, ".lock", ".pid")) return;
     uint64_t hash = hash_text(HASH_START, path), *known = &page->cache_hashes[hash % (sizeof page->cache_hashes / sizeof hash)];
     if (*known == hash) return;
@@ -126,7 +127,7 @@ static bool refuses_change(int directory, const char *path, int flags) {
     char resolved[PATH_MAX];
     if (!guards_files() || !find_status(directory, path, flags, &status) || !is_lasting(&status)) return false;
     if (S_ISDIR(status.st_mode) || !resolve_path(directory, path, flags, resolved)) return false;
-    note_cache(resolved);
+    if (!flags && !is_fixed(&status)) note_cache(resolved); /* With flags, it only loses its name. */
     return is_unchangeable(resolved) && refuse_path(resolved);
 }
 

@@ -560,3 +560,19 @@ def test_a_daemon_gets_only_the_file_events_of_kept_requests(cell: DaemonCell) -
     cell.ask("[write(f'in/{number}') for number in range(400)] and 0")
     assert cell.wait_for(402) == ["first", "second", *map(str, range(400))]
     assert (cell.rows("lives"), cell.void_count) == (["start"], 1)
+
+
+def test_a_daemon_keeps_its_temporary_files_while_an_update_is_applied(cell: DaemonCell) -> None:
+    cell.begin(count=1)
+    cell.wait(1)
+    batch = cell.root / "batch"
+    cell.queue(f"open('{batch}', 'w', 1).write('row\\n')")
+    cell.wait_for(1)
+    cell.ask("write('other', 'x')")
+    (replica,), update = cell.active, cell.updates[-1]
+    replica.rewind(update.sequence)
+    replica.apply_updates([update], update.sequence)
+    cell.ask("1")
+    assert batch.read_text() == "row\n"
+    cell.stop_daemons()
+    assert not batch.exists()

@@ -117,7 +117,7 @@ def running(
             run_directory=f"{root}/run",
             shim_path=shim_library,
             read_prefixes=["GET /"],
-            lane_directories=[f"{root}/web", f"{root}/scratch"],
+            lane_directories=[f"{root}/web", f"{root}/scratch", *changes.pop("private", [])],
         )
         if others is not None:  # The processes and the store of a further database.
             changes |= {"processes": [*others[0], application], "stores": [others[1], *description.stores]}

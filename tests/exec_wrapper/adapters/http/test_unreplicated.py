@@ -130,6 +130,20 @@ def test_a_cache_does_not_outlive_the_state_that_it_describes(site, out):
     assert body(execute(site, out, "os.listdir(out / 'cache')").reply) == "['excluded.php', 'shipped']"
 
 
+@pytest.mark.netns
+def test_an_additional_lane_keeps_no_cache_that_a_write_could_not_correct(shim_library):
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as name, running(shim_library, private=[name]) as site:
+        visit = f"(os.listdir('{name}'), Path('{name}/page').write_text('x'))[0]"
+        site.read_in_every_lane(visit)
+        assert [body(reply) for reply in site.read_in_every_lane(visit)] == ["['page']", "[]"]
+
+
+def test_an_undo_removes_a_cache_even_if_no_store_has_changed_but_spares_a_refused_file(site, out):
+    (out / "cache/sess_1").write_text("old")
+    assert REFUSED in execute(site, out, "((out / 'cache/a').touch(), (out / 'cache/sess_1').write_text('x'))").reply
+    assert cached(out) == ["sess_1"]
+
+
 def test_a_read_is_declined(site, out):
     before = content(out)
     assert site.read(f"Path('{out}/new').write_text('x')") == [None]
