@@ -21,7 +21,7 @@ CONSOLE = "/dev/console"
 """A named pipe for the container's output. Unlike the guest's console, any user can open it again as /dev/stdout."""
 _DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _LINKS = {"fd": "/proc/self/fd", "stdin": "fd/0", "stdout": "fd/1", "stderr": "fd/2", "ptmx": "pts/ptmx"}
-_LANE_DIRECTORIES = ("/tmp", "/var/tmp", "/run", "/var/run", "/dev/shm")  # noqa: S108 - in the container
+LANE_DIRECTORIES = ("/tmp", "/var/tmp", "/run", "/var/run", "/dev/shm")  # noqa: S108 - in the container
 _COPY_MIB_MAX = 32
 
 
@@ -151,7 +151,7 @@ class View:
     def separate_lane(self, directories: Iterable[str]) -> None:
         """In a lane's namespace, replace the temporary directories and the given inner ones with copies in memory."""
         done = self.volumes[:]
-        for path in sorted(map(self._tree.resolve, (*_LANE_DIRECTORIES, *directories))):
+        for path in sorted(map(self._tree.resolve, (*LANE_DIRECTORIES, *directories))):
             if os.path.isdir(path) and not any(is_below(path, other) for other in done):
                 original = os.open(path, os.O_PATH)
                 try:

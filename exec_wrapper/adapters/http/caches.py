@@ -10,12 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from exec_wrapper.adapters.container.tree import Tree, is_below
+from exec_wrapper.adapters.container.view import LANE_DIRECTORIES
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
-
-_PRIVATE = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108
-"""An additional lane may have its own."""
 
 
 class CacheFiles:
@@ -23,6 +21,7 @@ class CacheFiles:
 
     def __init__(self, description: Description, shim: Shim) -> None:
         self._tree, self._shim = Tree(description.container.root if description.container else "/"), shim
+        self._lane_directories = LANE_DIRECTORIES if description.container else description.lane_directories
         self._list = Path(description.state_directory, "cache-files")
         """Has the settled ones, for a replica that starts on this disk again."""
         self._settled: set[str] = set()
@@ -35,7 +34,7 @@ class CacheFiles:
     def note_lane(self, shim: Shim, tag: int) -> None:
         """Call this after a request. No write of the first lane could correct another's private files, so they go."""
         paths = set(shim.take_cache_paths())
-        if shim is not self._shim and (private := _private(paths)):
+        if shim is not self._shim and (private := self._private(paths)):
             paths -= private
             for process_id in process_table.tagged(tag)[:1]:  # It lives on, and may remember its directories.
                 _remove(Tree(f"/proc/{process_id}/root").remove, private)
@@ -43,7 +42,7 @@ class CacheFiles:
 
     def remove_copies(self) -> None:
         """Call this in the mounts of a container's new lane, which has a copy of the first lane's private files."""
-        _remove(self._tree.remove_with_content, _private(self._settled | self._recent))
+        _remove(self._tree.remove_with_content, self._private(self._settled | self._recent))
 
     def note_daemon(self, name: str) -> None:
         """Call this after a daemon's run. Its files are a part of its memory, and last as long as that."""
@@ -83,9 +82,8 @@ class CacheFiles:
     def _present(self, paths: set[str]) -> set[str]:
         return {path for path in paths if os.path.lexists(self._tree.root + path)}
 
-
-def _private(paths: set[str]) -> set[str]:
-    return {path for path in paths if any(is_below(path, top) for top in _PRIVATE)}
+    def _private(self, paths: set[str]) -> set[str]:
+        return {path for path in paths if any(is_below(path, top) for top in self._lane_directories)}
 
 
 def _remove(remove: Callable[[str], None], paths: Iterable[str]) -> None:
