@@ -3,6 +3,7 @@
 The shim lists what requests write there; see agreed/unreplicated.c. Paths are as the service sees them.
 """
 
+import errno
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -14,6 +15,15 @@ from exec_wrapper.adapters.container.view import LANE_DIRECTORIES
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.description import Description
+
+_HARMLESS_ERRORS = {
+    errno.ENOENT,  # It is gone.
+    errno.ENOTDIR,  # So is its directory.
+    errno.EISDIR,  # It is a directory that must stay.
+    errno.ENOTEMPTY,  # Another lane has just written into the emptied directory.
+    errno.EROFS,  # The request could not write there either.
+    errno.EBUSY,  # It is a mount point.
+}
 
 
 class CacheFiles:
@@ -88,5 +98,8 @@ class CacheFiles:
 
 def _remove(remove: Callable[[str], None], paths: Iterable[str]) -> None:
     for path in paths:
-        with suppress(OSError):  # It is a directory that must stay, or the request could not write there either.
+        try:
             remove(path)
+        except OSError as error:
+            if error.errno not in _HARMLESS_ERRORS:
+                raise

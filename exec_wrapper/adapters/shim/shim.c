@@ -92,6 +92,7 @@
 #include "preload/confinement.c"
 #include "preload/listeners.c"
 #include "preload/commands.c"
+#include "preload/changed_rows.c"
 #include "preload/appending.c"
 #include "preload/digests.c"
 #include "preload/hidden_effects.c"

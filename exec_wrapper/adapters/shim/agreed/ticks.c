@@ -1,7 +1,7 @@
 /* A *tick* advances the wall clock of all processes by a microsecond, so that names which are made from it differ.
  *
  * Reading the clock is no tick, because a cold process reads it more often than a warm one. Only what an update shows
- * anyway is: a file of a store is created or emptied, something gets a name there, or a statement reports changed rows.
+ * anyway is: a file of a store is created or emptied, something gets a name there, or a statement changes rows.
  * A daemon has the same age on all replicas, so each of its messages to a database is a tick too; see the supervisor's
  * turns.c.
  *

@@ -98,12 +98,16 @@ static bool refuse_path(const char *path) {
     return true;
 }
 
-/* Call this when a guarded request writes a file or names a directory. A cache may describe the stores, unlike compiled
- * code, a log or a lock. See http/caches.py. */
+/* A cache may describe the stores, unlike compiled code, a log or a lock. */
+static bool is_cache(const char *path) {
+    if (!is_in_cache(path) || !is_in_disposable_place(path) || is_declared(path)) return false;
+    if (MATCHES_ANY(strstr, path, "/__pycache__", "/templates_c")) return false;
+    return !is_named_like_log(path) && !MATCHES_ANY(has_ending, path, ".lock", ".pid");
+}
+
+/* Call this when a guarded request writes a file or names a directory. See http/caches.py. */
 static void note_cache(const char *path) {
-    if (!is_in_cache(path) || !is_in_disposable_place(path) || is_declared(path)) return;
-    if (MATCHES_ANY(strstr, path, "/__pycache__", "/templates_c")) return;
-    if (is_named_like_log(path) || MATCHES_ANY(has_ending, path, ".lock", ".pid")) return;
+    if (!is_cache(path)) return;
     uint64_t hash = hash_text(HASH_START, path), *known = &page->cache_hashes[hash % (sizeof page->cache_hashes / sizeof hash)];
     if (*known == hash) return;
     *known = hash;
@@ -131,9 +135,22 @@ static bool refuses_change(int directory, const char *path, int flags) {
     return is_unchangeable(resolved) && refuse_path(resolved);
 }
 
+/* A file that requests build piece by piece, as from the chunks of an upload, is no cache. Once it had been removed, the
+ * next piece would begin a new file without an error. Caches that lock a file before they rewrite it open it for
+ * reading too. */
+static bool refuses_piece(int directory, const char *path, int flags) {
+    struct stat status;
+    char resolved[PATH_MAX];
+    if ((flags & (O_ACCMODE | O_APPEND | O_TRUNC)) != (O_WRONLY | O_APPEND) || page->daemon) return false;
+    if (!find_status(directory, path, 0, &status) || !S_ISREG(status.st_mode) || !status.st_size) return false;
+    if (!resolve_path(directory, path, 0, resolved) || !is_cache(resolved) || is_among_logs(resolved)) return false;
+    return !has_path(resolved, page->cache_paths) && refuse_path(resolved);
+}
+
 static bool refuses_open(int directory, const char *path, int flags) {
     if (flags & O_CREAT && is_list_full()) return true;
     if (!guards_files() || flags & O_EXCL) return false;
+    if (refuses_piece(directory, path, flags)) return true;
     /* SQLite opens a database with O_RDWR even if it only reads. */
     return (flags & O_TRUNC || (flags & O_ACCMODE) == O_WRONLY || flags & O_APPEND) && refuses_change(directory, path, 0);
 }

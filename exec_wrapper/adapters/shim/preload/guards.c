@@ -12,7 +12,8 @@ static bool find_status(int directory, const char *path, int flags, struct stat 
 #define READ_ONLY_FAILURE (errno = EROFS, -1)
 
 static bool refuses_stream(const char *path, const char *mode) {
-    return path && strpbrk(mode, "wa+") && refuses_open(AT_FDCWD, path, O_WRONLY | O_CREAT) && (errno = EROFS);
+    int flags = O_WRONLY | O_CREAT | (*mode == 'a' && !strchr(mode, '+') ? O_APPEND : 0);
+    return path && strpbrk(mode, "wa+") && refuses_open(AT_FDCWD, path, flags) && (errno = EROFS);
 }
 
 /* Finding a file's path for each of SQLite's writes would be slow. */

@@ -144,22 +144,7 @@ static void note_served_lane(ssize_t size) {
     else if (self.lane_page) count(&page->database_messages);
 }
 
-/* Whether a database's reply says that a statement has changed rows. MariaDB's reply to a PREPARE has 12 bytes.
- * Source: "OK_Packet" in MariaDB's protocol, and "CommandComplete" in PostgreSQL's. */
-static bool reports_changed_rows(const unsigned char *data, size_t size) {
-    if (!is_postgresql) return size > 10 && data[0] != 12 && !memcmp(data + 1, "\0\0\1\0", 4) && data[5];
-    for (const unsigned char *end = data + size, *at = data; (at = memmem(at, end - at, "C\0\0\0", 4)) && end - at > 14; at++) {
-        if (!memcmp(at + 5, "INSERT 0 ", 9) && at[14] != '0') return true;
-        if (!memcmp(at + 5, "MERGE ", 6) && at[11] != '0') return true;
-        if ((!memcmp(at + 5, "UPDATE ", 7) || !memcmp(at + 5, "DELETE ", 7)) && at[12] != '0') return true;
-    }
-    return false;
-}
-
-/* Any other client may read the clock while the database works. */
-static bool has_waiting_client(void) {
-    return !serves_sql && in_request() && !page->daemon && page->acceptor_count == page->worker_count;
-}
+static void tick_for_changed_rows(const void *reply, size_t size);
 
 /* MariaDB reports "too many connections" as the first packet, without its error handler. */
 ssize_t send(int fd, const void *data, size_t size, int flags) {
@@ -171,7 +156,7 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
     }
     if (serves_sql) observe_sql_session(), observe_sql_queries();
     else if (is_database && process_page) count_commands();
-    if (note_database_message(fd) && has_waiting_client() && reports_changed_rows(data, size)) tick();
+    if (note_database_message(fd)) tick_for_changed_rows(data, size);
     note_write(fd);
     ssize_t result = REAL(send)(fd, data, size, flags);
     if (result < 0) note_served_lane(result);

@@ -14,6 +14,7 @@ NOW = {"mariadb": "UNIX_TIMESTAMP()", "postgresql": "extract(epoch FROM now())"}
 def site(request, shim_library):
     with running(shim_library, request.param) as site:
         site.execute("sql('CREATE TABLE t (id int PRIMARY KEY)')")
+        site.kind = request.param
         site.now = f"int(sql('SELECT {NOW[request.param]}')[0][0])"
         yield site
 
@@ -23,6 +24,16 @@ def test_only_a_change_of_rows_takes_time(site):
     reply = site.execute(f"[sql(one) and 0 or time.time_ns() // 1000 for one in {['SELECT 1', *statements]}]").reply
     first, *times = ast.literal_eval(body(reply))
     assert [one - first for one in times] == [1, 1, 2, 2]
+
+
+def test_a_change_takes_time_even_if_its_statement_returns_rows(site):
+    statements = ["INSERT INTO t VALUES (11) RETURNING id", "SELECT 'returning'", "DELETE FROM t RETURNING id"]
+    if site.kind == "postgresql":
+        statements += ["WITH n AS (INSERT INTO t VALUES (12) RETURNING id) SELECT * FROM n"]
+        statements += ["INSERT INTO t VALUES (12) ON CONFLICT DO NOTHING"]
+    reply = site.execute(f"[sql(one) and 0 or time.time_ns() // 1000 for one in {['SELECT 1', *statements]}]").reply
+    first, *times = ast.literal_eval(body(reply))
+    assert [one - first for one in times] == [1, 1, 2, 3, 3][: len(statements)]
 
 
 def test_a_database_sees_the_sleep_of_the_worker(site):

@@ -109,6 +109,19 @@ def test_logs_caches_locks_and_temporary_files_are_allowed(site, out):
         assert (reply[:12], b"swallowed" in reply) == (b"HTTP/1.1 200", False), change
 
 
+@pytest.mark.parametrize("append", ["open(path, 'a').write('b')", "libc.fopen(bytes(path), b'ab')"])
+def test_a_file_that_several_requests_build_is_no_cache(site, out, append):
+    def run(expression):
+        names = "path, libc=__import__('ctypes').CDLL(None)"
+        return execute(site, out, f"(lambda {names}: ({expression}))(out / 'cache/upload.part')").reply
+
+    assert run(f"path.write_text('a'), {append}").startswith(b"HTTP/1.1 200")
+    assert run("open(path, 'a+').truncate(1)").startswith(b"HTTP/1.1 200")
+    site.adapter.take_notices()
+    assert REFUSED in run(append)
+    assert (UNREPLICATED_FILE, f"{out}/cache/upload.part") in site.adapter.take_notices()
+
+
 def cached(out):
     return sorted(path.name for path in (out / "cache").iterdir())
 
