@@ -13,7 +13,7 @@ from pathlib import Path
 from exec_wrapper.adapters.container.tree import Tree, is_below
 from exec_wrapper.adapters.container.view import LANE_DIRECTORIES
 from exec_wrapper.adapters.http import process_table
-from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.adapters.shim import READ_WRITE, Shim
 from exec_wrapper.protocol.description import Description
 
 _HARMLESS_ERRORS = {
@@ -38,17 +38,30 @@ class CacheFiles:
         with suppress(FileNotFoundError):
             self._settled.update(map(os.fsdecode, self._list.read_bytes().split(b"\0")[:-1]))
         self._recent: set[str] = set()
+        self._left_by_writes: set[str] = set()
+        """The first lane's private files that requests other than reads have written."""
         self._of_daemons: defaultdict[str, set[str]] = defaultdict(set)
         self._pruned_count = len(self._settled)
 
     def note_lane(self, shim: Shim, tag: int) -> None:
         """Call this after a request. No write of the first lane could correct another's private files, so they go."""
         paths = set(shim.take_cache_paths())
-        if shim is not self._shim and (private := self._private(paths)):
+        if shim is self._shim:
+            if shim.access == READ_WRITE:
+                self._left_by_writes |= self._present(self._private(paths))
+        elif private := self._private(paths):
             paths -= private
             for process_id in process_table.tagged(tag)[:1]:  # It lives on, and may remember its directories.
                 _remove(Tree(f"/proc/{process_id}/root").remove, private)
         self._recent |= paths
+
+    def needs_first_lane(self) -> bool:
+        """Return whether a write has left a file that no other lane has, such as an upload that awaits its preview."""
+        for path in list(self._left_by_writes):
+            if os.path.isfile(self._tree.root + path):
+                return True
+            self._left_by_writes.remove(path)
+        return False
 
     def remove_copies(self) -> None:
         """Call this in the mounts of a container's new lane, which has a copy of the first lane's private files."""
@@ -71,13 +84,18 @@ class CacheFiles:
         self._settled |= new
         if len(self._settled) > 2 * self._pruned_count:
             new = self._settled = self._present(self._settled)
+            self._left_by_writes &= new
             self._pruned_count, mode = len(new), "wb"
         with self._list.open(mode) as file:
             file.writelines(os.fsencode(path) + b"\0" for path in new)
 
     def remove_recent(self) -> None:
         """The requests since `settle` are undone."""
-        _remove(self._tree.remove_with_content, self._take_recent())
+        self._recent = self._take_recent()
+        if self._recent.isdisjoint(self._settled):
+            _remove(self._tree.remove_with_content, self._take_recent())
+        else:  # It may have held a version, without which outdated entries would be valid again.
+            self.remove_all()
 
     def remove_all(self) -> None:
         """The stores have changed without the service."""

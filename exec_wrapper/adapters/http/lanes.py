@@ -105,17 +105,19 @@ class Lanes:
         self._ready = self._lanes[:]
         self._busy: list[_Lane] = []
         self._starting: _Lane | None = None
+        self._needs_first = False
+        """Whether the present reads may ask for files that only the first lane has."""
 
     def ready_count(self) -> int:
         """Return the number of lanes that take reads."""
-        return len(self._ready)
+        return 1 if self._needs_first else len(self._ready)
 
     def ready_lanes(self, wanted: int) -> int:
         """Return `ready_count`, and start another lane in the background if that is less than `wanted`."""
         with self._changed:
             if wanted > len(self._ready) and self.is_read_only and not self.has_failed:
                 self._maybe_add_lane()
-            return len(self._ready)
+            return self.ready_count()
 
     def refuse(self) -> bool:
         """Make the reads that are running count as refused, and return whether there are any. Any thread may call this.
@@ -175,7 +177,7 @@ class Lanes:
             database.prevent_writes()
         self._service.shim.set_access(READ_ONLY)
         with self._changed:
-            self.is_read_only = True
+            self.is_read_only, self._needs_first = True, self._service.cache_files.needs_first_lane()
             self._changed.notify_all()
 
     def allow_writes(self) -> None:
@@ -244,7 +246,7 @@ class Lanes:
             while True:
                 if not self.is_read_only or self.has_failed:
                     return None
-                lane = next((lane for lane in self._ready if lane not in self._busy), None)
+                lane = next((lane for lane in self._ready[: self.ready_count()] if lane not in self._busy), None)
                 if lane is not None:
                     break
                 self._maybe_add_lane()
@@ -280,7 +282,7 @@ class Lanes:
 
     def _maybe_add_lane(self) -> None:
         number = len(self._ready)
-        if self._starting is not None or number >= self._count:
+        if self._starting is not None or number >= self._count or self._needs_first:
             return
         if number == len(self._lanes):
             service = Service(self._description, number, self._service)

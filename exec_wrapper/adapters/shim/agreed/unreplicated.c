@@ -102,12 +102,14 @@ static bool refuse_path(const char *path) {
 static bool is_cache(const char *path) {
     if (!is_in_cache(path) || !is_in_disposable_place(path) || is_declared(path)) return false;
     if (MATCHES_ANY(strstr, path, "/__pycache__", "/templates_c")) return false;
-    return !is_named_like_log(path) && !MATCHES_ANY(has_ending, path, ".lock", ".pid");
+    bool is_log = strstr(strrchr(path, '/'), ".log") && is_named_like_log(path);
+    return !is_log && !MATCHES_ANY(has_ending, path, ".lock", ".pid");
 }
 
-/* Call this when a guarded request writes a file or names a directory. See http/caches.py. */
-static void note_cache(const char *path) {
-    if (!is_cache(path)) return;
+/* Call this when a guarded request writes a file or names a directory. See http/caches.py.
+ * A page may be cached as "log-in.html", so such a name is spared only if the file `may_be_log`. */
+static void note_cache(const char *path, bool may_be_log) {
+    if (!is_cache(path) || (may_be_log && is_named_like_log(path))) return;
     uint64_t hash = hash_text(HASH_START, path), *known = &page->cache_hashes[hash % (sizeof page->cache_hashes / sizeof hash)];
     if (*known == hash) return;
     *known = hash;
@@ -125,34 +127,31 @@ static bool is_unchangeable(const char *path) {
     return is_guarded(path) && !MATCHES_ANY(has_ending, path, ".lock", ".pid") && !could_be_log(path) && !is_listed_as_new(path);
 }
 
+/* Whether the guard applies to this file. The first arguments are as for `resolve_path`. */
+static bool find_watched_file(int directory, const char *path, int flags, struct stat *status, char *resolved) {
+    if (!guards_files() || !find_status(directory, path, flags, status) || !is_lasting(status)) return false;
+    return !S_ISDIR(status->st_mode) && resolve_path(directory, path, flags, resolved);
+}
+
 /* Call this before a file is written, removed or replaced. The arguments are as for `resolve_path`. */
 static bool refuses_change(int directory, const char *path, int flags) {
     struct stat status;
     char resolved[PATH_MAX];
-    if (!guards_files() || !find_status(directory, path, flags, &status) || !is_lasting(&status)) return false;
-    if (S_ISDIR(status.st_mode) || !resolve_path(directory, path, flags, resolved)) return false;
-    if (!flags && !is_fixed(&status)) note_cache(resolved); /* With flags, it only loses its name. */
+    if (!find_watched_file(directory, path, flags, &status, resolved)) return false;
+    if (!flags && !is_fixed(&status)) note_cache(resolved, true); /* With flags, it only loses its name. */
     return is_unchangeable(resolved) && refuse_path(resolved);
 }
 
-/* A file that requests build piece by piece, as from the chunks of an upload, is no cache. Once it had been removed, the
- * next piece would begin a new file without an error. Caches that lock a file before they rewrite it open it for
- * reading too. */
-static bool refuses_piece(int directory, const char *path, int flags) {
+static bool refuses_open(int directory, const char *path, int flags) {
     struct stat status;
     char resolved[PATH_MAX];
-    if ((flags & (O_ACCMODE | O_APPEND | O_TRUNC)) != (O_WRONLY | O_APPEND) || page->daemon) return false;
-    if (!find_status(directory, path, 0, &status) || !S_ISREG(status.st_mode) || !status.st_size) return false;
-    if (!resolve_path(directory, path, 0, resolved) || !is_cache(resolved) || is_among_logs(resolved)) return false;
-    return !has_path(resolved, page->cache_paths) && refuse_path(resolved);
-}
-
-static bool refuses_open(int directory, const char *path, int flags) {
     if (flags & O_CREAT && is_list_full()) return true;
-    if (!guards_files() || flags & O_EXCL) return false;
-    if (refuses_piece(directory, path, flags)) return true;
     /* SQLite opens a database with O_RDWR even if it only reads. */
-    return (flags & O_TRUNC || (flags & O_ACCMODE) == O_WRONLY || flags & O_APPEND) && refuses_change(directory, path, 0);
+    bool writes = flags & (O_TRUNC | O_APPEND) || (flags & O_ACCMODE) == O_WRONLY;
+    if (!writes || flags & O_EXCL || !find_watched_file(directory, path, 0, &status, resolved)) return false;
+    /* Otherwise the first write lists the file, which is how `refuses_piece` knows that it is the first. */
+    if ((page->daemon || flags & O_TRUNC || !status.st_size) && !is_fixed(&status)) note_cache(resolved, true);
+    return is_unchangeable(resolved) && refuse_path(resolved);
 }
 
 /* The list has no room for the files of a directory, so none may leave its place for a guarded one, or the reverse. */
@@ -186,7 +185,7 @@ static void note_new_file(int directory, const char *path, bool may_be_log) {
     bool is_watched = page->guards_files && !S_ISDIR(status.st_mode);
     if (!(may_be_mapped || page->guards_files) || !resolve_path(directory, path, AT_SYMLINK_NOFOLLOW, resolved)) return;
     if (may_be_mapped && is_in_store(resolved)) count(&page->mapping_count);
-    if (page->guards_files) note_cache(resolved);
+    if (page->guards_files) note_cache(resolved, may_be_log);
     if (!is_watched || !is_guarded(resolved) || (may_be_log && could_be_log(resolved)) || is_listed_as_new(resolved)) return;
     add_path(resolved, page->new_paths, sizeof page->new_paths, &page->new_path_bytes);
     if (is_list_full()) refuse_path(resolved);

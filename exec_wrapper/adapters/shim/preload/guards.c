@@ -11,18 +11,47 @@ static bool find_status(int directory, const char *path, int flags, struct stat 
 
 #define READ_ONLY_FAILURE (errno = EROFS, -1)
 
+#define AT_POSITION (-1)
+
+/* A file that requests build piece by piece, as from the chunks of an upload, is no cache. Once it had been removed, the
+ * next piece would begin a new file without an error. So a request's first write must be at the file's beginning. */
+static bool refuses_piece(const char *path) {
+    if (page->daemon || !is_cache(path) || is_among_logs(path)) return false;
+    return !has_path(path, page->cache_paths) && refuse_path(path);
+}
+
+/* Call this before a write at the offset `at`. */
+static bool refuses_write_at(int fd, off_t at) {
+    struct stat status;
+    char resolved[PATH_MAX];
+    if (!find_watched_file(fd, "", 0, &status, resolved)) return false;
+    if (!is_cache(resolved) || is_fixed(&status)) return is_unchangeable(resolved) && refuse_path(resolved);
+    int flags = REAL(fcntl)(fd, F_GETFL);
+    if ((flags & O_ACCMODE) == O_RDONLY || (flags & O_APPEND && is_named_like_log(resolved))) return false;
+    bool is_database_page = at != AT_POSITION && (flags & O_ACCMODE) == O_RDWR; /* as from SQLite */
+    if (at == AT_POSITION) at = flags & O_APPEND ? status.st_size : lseek(fd, 0, SEEK_CUR);
+    if (at > 0 && !is_database_page && refuses_piece(resolved)) return true;
+    note_cache(resolved, false);
+    return false;
+}
+
+/* A stream's writes cannot be seen, so its mode decides. */
 static bool refuses_stream(const char *path, const char *mode) {
-    int flags = O_WRONLY | O_CREAT | (*mode == 'a' && !strchr(mode, '+') ? O_APPEND : 0);
-    return path && strpbrk(mode, "wa+") && refuses_open(AT_FDCWD, path, flags) && (errno = EROFS);
+    struct stat status;
+    char resolved[PATH_MAX];
+    if (!path || !strpbrk(mode, "wa+")) return false;
+    bool appends = *mode == 'a' && !strchr(mode, '+') && find_watched_file(AT_FDCWD, path, 0, &status, resolved);
+    if (appends && status.st_size && !is_named_like_log(resolved) && refuses_piece(resolved)) return errno = EROFS, true;
+    return refuses_open(AT_FDCWD, path, O_WRONLY | O_CREAT | O_TRUNC) && (errno = EROFS);
 }
 
 /* Finding a file's path for each of SQLite's writes would be slow. */
-static bool refuses_write(int fd, const struct stat *status) {
+static bool refuses_write(int fd, const struct stat *status, off_t at) {
     static __thread struct { uint64_t generation, device, inode; } allowed[4];
     if (!guards_files()) return false;
     __typeof__(*allowed) own = {self.generation, status->st_dev, status->st_ino}, *known = &allowed[status->st_ino % 4];
     if (!memcmp(known, &own, sizeof own)) return false;
-    return refuses_change(fd, "", 0) || (*known = own, false);
+    return refuses_write_at(fd, at) || (*known = own, false);
 }
 
 /* ---- Mappings ---- */

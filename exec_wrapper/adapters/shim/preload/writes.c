@@ -23,9 +23,9 @@ static void stamp_opened(int fd, bool is_new) {
     stamp(fd);
 }
 
-/* The body of a function that changes the file `fd` if its result satisfies `changed`. */
-#define STAMPED(call, changed) { \
-    if (refuses_change(fd, "", 0)) return READ_ONLY_FAILURE; \
+/* The body of a function that changes the file `fd` at the offset `at` if its result satisfies `changed`. */
+#define STAMPED(call, at, changed) { \
+    if (refuses_write_at(fd, at)) return READ_ONLY_FAILURE; \
     note_write(fd); \
     ssize_t result = checked(call); \
     if (result changed) stamp(fd); \
@@ -36,7 +36,6 @@ static void stamp_opened(int fd, bool is_new) {
  * write, one that has set both times of the file, and one that has touched the page's file. */
 
 #define LOGGED_BYTES_MIN (64 << 10)
-#define AT_POSITION (-1)
 #define CHECK_FACTOR 0x9e3779b97f4a7c15u
 
 struct begun_write { bool is_logged, is_at_position; uint64_t number; off_t start; struct stat file; };
@@ -47,7 +46,7 @@ static bool begin_write(struct begun_write *begun, int fd, off_t at) {
     struct stat *file = &begun->file;
     note_write(fd);
     bool is_file = in_application() && !REAL(syscall)(SYS_fstat, fd, file) && S_ISREG(file->st_mode);
-    if (is_file && refuses_write(fd, file)) return false;
+    if (is_file && refuses_write(fd, file, at)) return false;
     begun->is_logged = is_file && file->st_size >= LOGGED_BYTES_MIN && is_stamped(file);
     if (begun->is_logged) {
         begun->number = __atomic_fetch_add(&page->write_count, 1, __ATOMIC_SEQ_CST);
@@ -103,13 +102,13 @@ int ftruncate(int fd, off_t size) {
     return result;
 }
 
-ssize_t sendfile(int fd, int from, off_t *at, size_t size) STAMPED(REAL(sendfile)(fd, from, at, size), > 0)
+ssize_t sendfile(int fd, int from, off_t *at, size_t size) STAMPED(REAL(sendfile)(fd, from, at, size), AT_POSITION, > 0)
 ssize_t copy_file_range(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
-    STAMPED(REAL(copy_file_range)(from, from_at, fd, at, size, flags), > 0)
+    STAMPED(REAL(copy_file_range)(from, from_at, fd, at, size, flags), at ? *at : AT_POSITION, > 0)
 ssize_t splice(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
-    STAMPED(REAL(splice)(from, from_at, fd, at, size, flags), > 0)
-int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), == 0)
-static int allocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
+    STAMPED(REAL(splice)(from, from_at, fd, at, size, flags), at ? *at : AT_POSITION, > 0)
+int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), at, == 0)
+static int allocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), at, == 0)
 int posix_fallocate(int fd, off_t at, off_t size) {
     int error = allocate(fd, at, size);
     return error < 0 ? errno : error;
@@ -200,7 +199,7 @@ static bool was_written(FILE *file) { return file && is_application() && __fwrit
 
 int fflush(FILE *file) {
     bool changes = was_written(file);
-    if (changes && __fpending(file) && refuses_change(fileno(file), "", 0)) return __fpurge(file), READ_ONLY_FAILURE;
+    if (changes && __fpending(file) && refuses_write_at(fileno(file), AT_POSITION)) return __fpurge(file), READ_ONLY_FAILURE;
     int result = REAL(fflush)(file);
     if (changes) stamp(fileno(file));
     return result;

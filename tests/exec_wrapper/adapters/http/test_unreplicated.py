@@ -13,7 +13,7 @@ from exec_wrapper.protocol.wire import UNREPLICATED_FILE
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import get
 from tests.exec_wrapper.adapters.http.event_loops import GUNICORN, WSGI, start
-from tests.exec_wrapper.adapters.http.lanes import body, running
+from tests.exec_wrapper.adapters.http.lanes import LANES, body, running
 from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root")]
@@ -109,17 +109,41 @@ def test_logs_caches_locks_and_temporary_files_are_allowed(site, out):
         assert (reply[:12], b"swallowed" in reply) == (b"HTTP/1.1 200", False), change
 
 
-@pytest.mark.parametrize("append", ["open(path, 'a').write('b')", "libc.fopen(bytes(path), b'ab')"])
-def test_a_file_that_several_requests_build_is_no_cache(site, out, append):
-    def run(expression):
-        names = "path, libc=__import__('ctypes').CDLL(None)"
-        return execute(site, out, f"(lambda {names}: ({expression}))(out / 'cache/upload.part')").reply
+def run_on(site, out, name, expression):
+    names = "path, libc=__import__('ctypes').CDLL(None)"
+    return execute(site, out, f"(lambda {names}: ({expression}))(out / 'cache/{name}')").reply
 
-    assert run(f"path.write_text('a'), {append}").startswith(b"HTTP/1.1 200")
-    assert run("open(path, 'a+').truncate(1)").startswith(b"HTTP/1.1 200")
+
+@pytest.mark.parametrize(
+    "piece",
+    [
+        "open(path, 'a').write('b')",
+        "open(path, 'a+').write('b')",
+        "libc.fopen(bytes(path), b'ab')",
+        "(file := open(path, 'r+')).seek(1), file.write('b'), file.close()",
+        "os.pwrite(os.open(path, os.O_WRONLY), b'b', 1)",
+        "os.lseek(file := os.open(path, os.O_RDWR), 1, 0), os.sendfile(file, os.open(out / 'old', os.O_RDONLY), 0, 1)",
+    ],
+)
+def test_a_file_that_several_requests_build_is_no_cache(site, out, piece):
+    assert run_on(site, out, "upload.part", f"path.write_text('a'), {piece}").startswith(b"HTTP/1.1 200")
     site.adapter.take_notices()
-    assert REFUSED in run(append)
+    assert REFUSED in run_on(site, out, "upload.part", piece)
     assert (UNREPLICATED_FILE, f"{out}/cache/upload.part") in site.adapter.take_notices()
+
+
+def test_a_later_request_may_rewrite_a_cache_and_add_to_a_database_or_a_log(site, out):
+    insert = "sqlite3.connect(path).executescript('CREATE TABLE IF NOT EXISTS t (x); INSERT INTO t VALUES (1)')"
+    for name, change in {
+        "appending": "(file := open(path, 'ab', 0)).truncate(0), file.write(b'a'), file.write(b'b')",
+        "overwriting": "os.write(file := os.open(path, os.O_RDWR | os.O_CREAT), b'a'), os.write(file, b'b')",
+        "locked": "path.exists() or path.write_text('a'), open(path, 'a').close()",
+        "log.txt": "open(path, 'a').write('a')",
+        "rows.sqlite": insert,
+    }.items():
+        for _ in range(2):
+            reply = run_on(site, out, name, change)
+            assert (reply[:12], b"swallowed" in reply) == (b"HTTP/1.1 200", False), name
 
 
 def cached(out):
@@ -149,6 +173,31 @@ def test_an_additional_lane_keeps_no_cache_that_a_write_could_not_correct(shim_l
         visit = f"(os.listdir('{name}'), Path('{name}/page').write_text('x'))[0]"
         site.read_in_every_lane(visit)
         assert [body(reply) for reply in site.read_in_every_lane(visit)] == ["['page']", "[]"]
+
+
+@pytest.mark.netns
+def test_reads_stay_in_the_first_lane_while_it_has_a_file_from_a_write(shim_library):
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as name, running(shim_library, private=[name]) as site:
+        site.read_in_every_lane("1")
+        site.execute(f"Path('{name}/upload').write_text('x')")
+        replies = site.read(*[f"os.listdir('{name}')"] * LANES)
+        assert [body(reply) for reply in replies] == ["['upload']"] * LANES
+        assert site.adapter.ready_lanes(LANES) == 1
+        site.execute(f"os.remove('{name}/upload')")
+        site.read("1")
+        assert site.adapter.ready_lanes(LANES) == LANES
+
+
+def test_an_undo_that_removes_the_version_of_a_cache_removes_its_entries(site, out):
+    execute(site, out, "((out / 'cache/page-0').write_text('outdated'), (out / 'cache/version').write_text('1'))")
+    assert REFUSED in execute(site, out, "((out / 'cache/version').write_text('2'), (out / 'new').touch())").reply
+    assert cached(out) == []
+
+
+def test_an_undo_removes_a_page_that_is_named_like_a_log(site, out):
+    writes = "open(out / 'cache/log-in.html', 'w'), open(out / 'cache/log.txt', 'a'), open(out / 'cache/app.log', 'w')"
+    assert REFUSED in execute(site, out, f"({writes}, (out / 'new').touch())").reply
+    assert cached(out) == ["app.log", "log.txt"]
 
 
 def test_an_undo_removes_a_cache_even_if_no_store_has_changed_but_spares_a_refused_file(site, out):
