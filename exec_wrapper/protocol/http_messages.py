@@ -21,7 +21,7 @@ ERROR_HEADER = b"X-Spare-Error"
 _REQUEST_LINE = re.compile(rb"([A-Z_-]{1,32}) ([\x21-\x7e]+) HTTP/1\.[01]")
 _HEADER_LINE = re.compile(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+:[^\r\n\0]*")
 _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
-_DROPPED_FROM_REQUESTS = frozenset([b"connection", b"keep-alive", b"expect"])
+_DROPPED_FROM_REQUESTS = frozenset([b"connection", b"keep-alive", b"expect", b"x-spare-stream"])
 _DROPPED_FROM_REPLIES = frozenset(
     [b"connection", b"keep-alive", b"transfer-encoding", b"trailer", b"content-length", b"date", b"server"]
 )
@@ -37,10 +37,18 @@ class HttpRequest(NamedTuple):
     body: memoryview
     """The body as the client sent it, including any chunked encoding."""
 
-    def head(self) -> bytes:
+    def head(self, connection: bytes = b"close") -> bytes:
         """Return the head for a connection that carries only this request."""
         kept = [line for line in self.lines[1:] if header_name(line) not in _DROPPED_FROM_REQUESTS]
-        return b"\r\n".join([self.lines[0], *kept, b"Connection: close", b"", b""])
+        return b"\r\n".join([self.lines[0], *kept, b"Connection: " + connection, b"", b""])
+
+    @property
+    def wants_websocket(self) -> bool:
+        return b"websocket" in (header_value(self.lines[1:], b"upgrade") or b"").lower()
+
+    @property
+    def wants_events(self) -> bool:
+        return header_value(self.lines[1:], b"accept") == b"text/event-stream"
 
 
 class HttpReply(NamedTuple):
@@ -72,8 +80,7 @@ WORK_NOT_FINISHED = error_reply(
 ENDLESS_REPLY = error_reply(
     501,
     "endless-reply",
-    "SPARE sends a reply only when it is complete, so it cannot serve an event stream that stays open. "
-    "Nothing was changed.",
+    'An event stream that stays open needs server = "kept" in the service.toml. Nothing was changed.',
 )
 DISK_FULL = error_reply(507, "disk-full", "The request needs more disk space than there is. Nothing was changed.")
 UNSUPPORTED = error_reply(
@@ -158,19 +165,21 @@ def canonical_reply(reply: HttpReply, method: bytes, timestamp_us: int, bytes_ma
     return canonical_reply(REPLY_TOO_LARGE, method, timestamp_us, ERROR_REPLY_BYTES_MAX)
 
 
-def _canonical_parts(
-    reply: HttpReply, body: list[bytes], method: bytes, timestamp_us: int
-) -> tuple[bytes, list[bytes]]:
+def canonical_head(reply: HttpReply, timestamp_us: int, framing_lines: list[bytes]) -> bytes:
+    """Encode the head of a reply in canonical form."""
     lines = [b"HTTP/1.1 %d %s" % (reply.status, reply.reason)]
     lines.append(b"Date: " + formatdate(timestamp_us // 1_000_000, usegmt=True).encode())
     lines += [line for line in reply.header_lines if header_name(line) not in _DROPPED_FROM_REPLIES]
+    return b"\r\n".join([*lines, *framing_lines, b"", b""])
+
+
+def _canonical_parts(
+    reply: HttpReply, body: list[bytes], method: bytes, timestamp_us: int
+) -> tuple[bytes, list[bytes]]:
     if has_body(reply.status, method):
-        lines.append(b"Content-Length: %d" % sum(map(len, body)))
-        return b"\r\n".join([*lines, b"", b""]), body
-    length = header_value(reply.header_lines, b"content-length")
-    if method == b"HEAD" and length is not None:
-        lines.append(b"Content-Length: " + length)
-    return b"\r\n".join([*lines, b"", b""]), []
+        return canonical_head(reply, timestamp_us, [b"Content-Length: %d" % sum(map(len, body))]), body
+    length = header_value(reply.header_lines, b"content-length") if method == b"HEAD" else None
+    return canonical_head(reply, timestamp_us, [] if length is None else [b"Content-Length: " + length]), []
 
 
 def _matches(rule: Refusal, request: HttpRequest) -> bool:

@@ -18,10 +18,12 @@ from replica_manager.client.failover_values import Connect, Decided, FailoverSet
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
+    TAKES_STREAMS,
     WANTS_SEQUENCES,
     FramedError,
     FrameSplitter,
     Ordered,
+    Reply,
     ToClient,
     ToServer,
     decode_to_client,
@@ -196,6 +198,8 @@ class FailoverClient:
         self._timer: asyncio.TimerHandle | None = None
         self._pump_handle: asyncio.Handle | None = None
         self._is_closed = False
+        self.on_stream_news: Callable[[bool, str], None] | None = None
+        """For a proxy with a key: gets each server's answers to `TAKES_STREAMS`. Set it before `open`."""
 
     async def __aenter__(self) -> Self:
         """Start the client."""
@@ -386,6 +390,8 @@ class FailoverClient:
             line.hang_up()
             return
         self._lines[server] = line
+        if self.on_stream_news is not None:
+            line.send(TAKES_STREAMS)
         if self._new_front is not None:
             self._fronts[server] = self._new_front(line.send)
         if line.has_ended:
@@ -404,6 +410,9 @@ class FailoverClient:
 
     def _on_message(self, server: int, message: ToClient) -> None:
         if (front := self._fronts.get(server)) is not None and front.take(message):
+            return
+        if self.on_stream_news is not None and isinstance(message, Reply) and message.client == TAKES_STREAMS.client:
+            self.on_stream_news(message.outcome == Outcome.ANSWERED, str(message.payload, "latin-1"))
             return
         self.core.on_message(server, message, monotonic_ms())
         self._touch()

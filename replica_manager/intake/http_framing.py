@@ -64,6 +64,7 @@ class HttpFramer:
         """Whether the client is waiting for `100 Continue`. The caller clears this when it sends that reply."""
         self.is_verbatim = True
         """Whether all bytes so far were passed on unchanged."""
+        self._has_handshake = False
 
     @property
     def is_between_requests(self) -> bool:
@@ -107,7 +108,17 @@ class HttpFramer:
             raise
         return requests
 
+    def take_rest(self) -> bytes:
+        """Remove and return the bytes that have followed the handshake of a WebSocket."""
+        rest = bytes(self._buffer)
+        self._buffer.clear()
+        return rest
+
     def _next(self) -> HttpRequest | None:
+        if self._has_handshake:
+            if len(self._buffer) > self._limits.head_bytes_max:
+                raise HttpRejected(400, "the client has not waited for the reply to its handshake")
+            return None
         if self._request is None:
             self._request = self._begin()
             if self._request is None:
@@ -117,7 +128,8 @@ class HttpFramer:
         self.is_verbatim &= self._request.is_verbatim
         if raw is None:
             return None
-        request = HttpRequest(raw, self._request.head.is_last)
+        request = HttpRequest(raw, self._request.head.is_last, self._request.head.wants_websocket)
+        self._has_handshake = request.wants_websocket
         self._request = None
         self.wants_continue = False
         return request

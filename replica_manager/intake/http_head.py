@@ -3,7 +3,8 @@
 The head is passed on unchanged, except for parts that are meant only for the next hop or that the replicas' web servers
 might interpret differently:
 
-- An `Upgrade` offer is removed, which declines it (RFC 9110 section 7.8).
+- An `Upgrade` offer other than for a WebSocket is removed, which declines it (RFC 9110 section 7.8).
+- A header with which the listener tags a request is removed.
 - An absolute target becomes a path and a `Host` header (RFC 9112 section 3.2.2).
 - Bytes above 127 in the target are percent-encoded (RFC 3987 section 3.1).
 
@@ -51,6 +52,7 @@ class HttpRequest(NamedTuple):
     """The normalised request, from the request line to the end of the body."""
     is_last: bool
     """Whether to close the connection after the reply."""
+    wants_websocket: bool = False
 
 
 class HttpRejected(Exception):
@@ -79,6 +81,7 @@ class Head(NamedTuple):
     """Content-Length, or `CHUNKED`."""
     is_last: bool
     expects_continue: bool
+    wants_websocket: bool
 
 
 def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits = DEFAULT_LIMITS) -> Head:
@@ -106,10 +109,11 @@ def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits =
         raise HttpRejected(400, "Transfer-Encoding is not allowed in HTTP/1.0")
     if host:
         lines = [b"Host: " + host, *_without(lines, b"host")]
-    if b"upgrade" in headers:
-        if b"websocket" in b",".join(headers[b"upgrade"]).lower():
-            raise HttpRejected(501, "SPARE sends a reply only when it is complete, so it cannot serve a WebSocket")
+    wants_websocket = b"upgrade" in headers and b"websocket" in b",".join(headers[b"upgrade"]).lower()
+    if b"upgrade" in headers and not wants_websocket:
         lines = _without(lines, b"upgrade", b"http2-settings", b"connection")
+    if b"x-spare-stream" in headers:
+        lines = _without(lines, b"x-spare-stream")
     if edit is not None:
         lines = edit(lines)
     raw = b"\r\n".join((b"%b %b HTTP/1.%b" % (method, target, minor), *lines, b"\r\n"))
@@ -117,9 +121,9 @@ def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits =
         raise HttpRejected(431, "the request head exceeds its limits after SPARE has added its header lines")
     # Always close after HTTP/1.0. Its keep-alive needs a header in the reply, and the service's replies are not
     # modified.
-    is_last = minor == b"0" or b"close" in b",".join(headers.get(b"connection", ())).lower()
+    is_last = wants_websocket or minor == b"0" or b"close" in b",".join(headers.get(b"connection", ())).lower()
     # RFC 9110 section 15.2 forbids interim replies to an HTTP/1.0 client.
-    return Head(raw, _body_bytes(headers), is_last, _expects_continue(headers) and minor == b"1")
+    return Head(raw, _body_bytes(headers), is_last, _expects_continue(headers) and minor == b"1", wants_websocket)
 
 
 def _origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes]:

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
+from exec_wrapper.protocol.streams import token_in
 from replica_manager.intake import front_door
 from replica_manager.intake.arrival import BYTES_PER_S_MIN
 from replica_manager.intake.client_stream import ClientStream, StreamError
@@ -20,6 +21,8 @@ from replica_manager.intake.front_door import ClientListener, Connection, FrontD
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
 from replica_manager.intake.port import IntakePort
+from replica_manager.intake.stream_visits import StreamVisits
+from replica_manager.intake.streamed_reply import StreamedReply
 from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import is_view
@@ -39,6 +42,8 @@ IDLE_CLIENTS_MAX = 1024
 
 _LATE = "a request was not completed in time"
 _STOPPING = "not executed, because this listener is shutting down; try again"
+_NO_WEBSOCKETS = 'a WebSocket needs a wrapped service with server = "kept"'
+_CUT = "the service was restarted before it had replied; the request may have been executed"
 
 
 class RequestObserver(Protocol):
@@ -47,8 +52,11 @@ class RequestObserver(Protocol):
     def on_begun(self, request: bytes) -> None:
         """It is the turn of a complete request. `on_ended` follows, with the same object."""
 
+    def on_tagged(self, request: bytes, tagged: bytes) -> None:
+        """Another object takes the place of a request that has begun."""
+
     def on_ended(self, origin: Origin, request: bytes | None, reply: bytes | None, outcome: Outcome | None) -> None:
-        """A request is over.
+        """A request is over, or the first piece of its streamed reply has come.
 
         `request` is None if it was refused before it was complete, `reply` if the client has gone, and `outcome` if the
         cell has not given one.
@@ -56,7 +64,7 @@ class RequestObserver(Protocol):
 
 
 class HttpConnection(Connection):
-    """One client connection; a `ReplySink`."""
+    """One client connection; a `ReplySink` and a `StreamClient`."""
 
     def __init__(self, listener: HttpListener) -> None:
         super().__init__(listener)
@@ -70,8 +78,12 @@ class HttpConnection(Connection):
         self._client: ClientId | None = None
         self._number = 0
         self._is_answered = False
-        """Whether the cell has answered request `_number`, so that nothing is pending under the id."""
+        """Whether nothing is pending under the id."""
         self._current: HttpRequest | None = None
+        self._stream_id = ""
+        """Set if the current request is tagged."""
+        self._streamed: StreamedReply | None = None
+        """Set once it has become a stream."""
         self._is_retried = False
         self._rejection: bytes | None = None
         """The error reply, possibly empty, to send after the pending replies. None while requests are accepted."""
@@ -101,8 +113,9 @@ class HttpConnection(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers and unregister it."""
         self._transport = None
-        if self._current is not None and self._listener.observer is not None:
+        if self._current is not None and not self._is_replying and self._listener.observer is not None:
             self._listener.observer.on_ended(self._stream.origin, self._current.raw, None, None)
+        self._close_stream()
         self._writer.discard()
         self._framer = HttpFramer(0)  # free the buffer: a pending request may keep this object alive
         self._arrival.end()
@@ -122,6 +135,11 @@ class HttpConnection(Connection):
             self._stop_reading(b"")
             self._is_ending = True
             self._transport.close()
+            return
+        if self._streamed is not None and self._streamed.is_websocket:
+            self._pass_input(data)
+            if self._stream.has_client_ended:
+                self._hang_up()
             return
         if data and self._framer.edit is None:
             self._framer.edit = self._listener.door.editor(self._stream.origin)
@@ -171,6 +189,8 @@ class HttpConnection(Connection):
         self._has_client_ended = True
         if self._is_lingering:
             return False
+        if self._streamed is not None and self._streamed.is_endless:
+            self._hang_up()
         self._rejection = self._rejection or b""
         self._maybe_submit()
         return True
@@ -252,20 +272,33 @@ class HttpConnection(Connection):
         assert self._current is not None
         if self._client is None and self._listener.idle_clients:
             self._client, self._number = self._listener.idle_clients.pop()
-        self._is_answered = False
+            self._is_answered = True
         if self._listener.is_finishing:
             self._refuse(503, _STOPPING, None)
         elif self._client is None:
             self._listener.port.open_client(self, 0)
-        else:
+        elif self._tag() or not self._current.wants_websocket:
             self._number += 1
+            self._is_answered = False
             self._listener.port.submit(self, Submission(self._client, self._number, self._current.raw))
+        else:
+            self._refuse(501, _NO_WEBSOCKETS, None)
+
+    def _tag(self) -> bool:
+        """Let the current request become a stream if the cell offers that, and return whether it may."""
+        visits, request = self._listener.visits, self._current
+        if visits is not None and visits.is_offered and request is not None and not self._stream_id:
+            self._stream_id, tagged = visits.begin(self, request.raw)
+            self._current = request._replace(raw=tagged)
+            if self._listener.observer is not None:
+                self._listener.observer.on_tagged(request.raw, tagged)
+        return bool(self._stream_id)
 
     def client_opened(self, token: int, client: ClientId | None) -> None:
         """Submit the current request under the new client id, or refuse it if no id could be issued."""
         if self._transport is None or self._current is None:
             return
-        self._client, self._number = client, 0
+        self._client, self._number, self._is_answered = client, 0, True
         if client is None:
             self._refuse(503, "the cell cannot take requests now", Outcome.UNAVAILABLE)
         else:
@@ -278,7 +311,11 @@ class HttpConnection(Connection):
         match outcome:
             case Outcome.ANSWERED:
                 self._is_answered = True
-                self._answer(reply, outcome)
+                if self._stream_id and (token := token_in(reply)):
+                    self._streamed, self._active_ms = StreamedReply(), self._listener.now_ms()
+                    self._visits.opened(self._stream_id, token)
+                else:
+                    self._answer(reply, outcome)
             case Outcome.UNKNOWN_CLIENT:
                 # The client id was evicted while the connection was idle. The request was not executed, so retry.
                 self._client = None
@@ -310,16 +347,91 @@ class HttpConnection(Connection):
         assert self._current is not None
         if self._listener.observer is not None:
             self._listener.observer.on_ended(self._stream.origin, self._current.raw, reply, outcome)
-        is_last = self._current.is_last or ends_connection(reply, is_head_request=self._is_head_request)
-        self._current = None
+        self._write(reply)
+        self._end_request(self._current.is_last or ends_connection(reply, is_head_request=self._is_head_request))
+
+    def _write(self, data: bytes) -> None:
         self._active_ms = self._listener.now_ms()
-        self._writer.write(reply)
-        self._backlog.look(self.unread_bytes, len(reply), self._active_ms)
+        self._writer.write(data)
+        self._backlog.look(self.unread_bytes, len(data), self._active_ms)
+
+    def _end_request(self, is_last: bool) -> None:
+        self._current = None
+        self._close_stream()
         if is_last:
             self._waiting.clear()
             self._stop_reading(b"")
         self._maybe_submit()
         self._listener.unread.note(self)
+
+    # -- a request that has become a stream --------------------------------------------------------------------
+
+    @property
+    def _visits(self) -> StreamVisits:
+        assert self._listener.visits is not None
+        return self._listener.visits
+
+    @property
+    def _is_replying(self) -> bool:
+        return self._streamed is not None and self._streamed.has_head
+
+    def on_output(self, data: bytes) -> None:
+        """See `StreamClient`."""
+        assert self._streamed is not None
+        assert self._current is not None
+        had_head, data = self._streamed.has_head, self._streamed.feed(data)
+        if not data:
+            return
+        if not had_head and self._listener.observer is not None:
+            self._listener.observer.on_ended(self._stream.origin, self._current.raw, data, Outcome.ANSWERED)
+        self._write(data)
+        if not had_head and self._streamed.is_websocket:
+            self._arrival.note(is_partial=False, is_new=False, now_ms=self._active_ms)
+            self._pass_input(self._framer.take_rest())
+            self._hold()
+        if self._streamed.is_endless and self._is_leaving:
+            self._hang_up()
+        self._listener.unread.note(self)
+
+    @property
+    def _is_leaving(self) -> bool:
+        """Whether the listener is shutting down, or reads no more of a WebSocket."""
+        is_deaf = self._rejection is not None and self._streamed is not None and self._streamed.is_websocket
+        return self._listener.is_finishing or is_deaf
+
+    def on_end(self, is_complete: bool) -> None:
+        """See `StreamClient`."""
+        assert self._streamed is not None
+        assert self._current is not None
+        if not self._streamed.has_head:
+            self._refuse(502, _CUT, Outcome.UNDECIDED)
+        elif is_complete:
+            self._end_request(self._current.is_last)
+        else:
+            self._hang_up()
+
+    def on_input_taken(self) -> None:
+        """See `StreamClient`."""
+        if self._transport is not None:
+            self._transport.resume_reading()
+
+    def _pass_input(self, data: bytes) -> None:
+        if data and self._transport is not None and not self._visits.send(self._stream_id, data):
+            self._transport.pause_reading()
+
+    def _hang_up(self) -> None:
+        """Close the connection amid its streamed reply."""
+        assert self._streamed is not None
+        self._write(self._streamed.farewell())
+        self.on_input_taken()
+        self._end_request(is_last=True)
+
+    def _close_stream(self) -> None:
+        if self._stream_id:
+            self._visits.close(self._stream_id)
+        self._stream_id, self._streamed = "", None
+
+    # -- time --------------------------------------------------------------------------------------------------
 
     def sweep(self, now_ms: float) -> None:
         """Close the connection if its client has been idle, sent too slowly or left replies unread for too long."""
@@ -331,6 +443,8 @@ class HttpConnection(Connection):
             self._active_ms = now_ms
         if self._backlog.is_stuck(now_ms):
             self.reject(STUCK)
+        elif self._streamed is not None and self._has_client_ended and now_ms - self._active_ms > LINGER_MS_MAX:
+            self._transport.abort()  # It has probably gone, and not just ended its requests.
         elif self._current is not None:
             return  # the client is waiting for the cell
         elif self._rejection is None and self._is_late(now_ms):
@@ -356,7 +470,9 @@ class HttpConnection(Connection):
         """Stop submitting requests, and close the connection after the reply to the request in flight, if any."""
         if self._transport is None or self._is_ending:
             return
-        if self._waiting or self._framer.pending_bytes:
+        if self._streamed is not None and self._streamed.is_endless:
+            self._hang_up()
+        elif self._waiting or self._framer.pending_bytes:
             self._waiting.clear()
             self._is_paused = False
             self._transport.resume_reading()
@@ -388,6 +504,8 @@ class HttpListener(ClientListener[HttpConnection]):
         """See `ClientListener`. `reuses_clients` is for a port that does not tie an id to its connection."""
         super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self.observer: RequestObserver | None = None
+        self.visits: StreamVisits | None = None
+        """Without them, no request becomes a stream."""
         self.is_submitting = False
         """Whether a connection is within a call to the port, which may reply to any connection."""
         self.idle_clients: deque[tuple[ClientId, int]] = deque(maxlen=IDLE_CLIENTS_MAX if reuses_clients else 0)
@@ -402,6 +520,12 @@ class HttpListener(ClientListener[HttpConnection]):
         now_ms = self.now_ms()
         for connection in list(self.connections):
             connection.sweep(now_ms)
+
+    def close(self) -> None:
+        """Abort all connections."""
+        super().close()
+        if self.visits is not None:
+            self.visits.stop()
 
     def finish(self) -> None:
         """Start a graceful shutdown. `connections` becomes empty once all pending replies have been sent.

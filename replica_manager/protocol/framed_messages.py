@@ -6,7 +6,7 @@ that is repeated with the same number and payload, even to another server, is an
 
 import msgspec
 
-from exec_wrapper.protocol import checked_requests, groups
+from exec_wrapper.protocol import checked_requests, groups, streams
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.large_values import (
     LARGE_BYTES,
@@ -114,6 +114,12 @@ TAKES_GROUPS = Request(b"takes groups", 0, groups.PREFIX)
 """Proxy → server: may this connection send envelopes of grouped writes?
 
 The `Reply` has the outcome `ANSWERED` if so.
+"""
+
+TAKES_STREAMS = Request(b"takes streams", 0, streams.PREFIX)
+"""Proxy → server: may this connection tag requests and send visits?
+
+The `Reply` has the outcome `ANSWERED` if so. It comes again when that changes, and with the text of each `Ring`.
 """
 
 OPEN_SESSION = b"open session"

@@ -108,6 +108,9 @@ class ProxyMonitor:
         self._open[id(request)] = time.perf_counter(), None
         self.last_request_s = time.monotonic()
 
+    def on_tagged(self, request: bytes, tagged: bytes) -> None:
+        self._open[id(tagged)] = self._open.pop(id(request))
+
     def on_ordered(self, request: bytes, sequence: int) -> None:
         """Note the sequence number of a request. A gateway's own messages are ignored."""
         if (found := self._open.get(id(request))) is not None:

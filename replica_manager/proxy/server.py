@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from replica_manager.client.failover_client import Dial, FailoverClient, monotonic_ms
 from replica_manager.client.failover_values import FailoverSettings
 from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.intake.write_groups import WriteGroups
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import ToServer
@@ -76,6 +77,9 @@ class FailoverProxy(BaseProxy):
             sender = GroupingSender(sender, self._writes)
         self.port = ProxyPort(sender, self._loop.call_soon)
         self._create_parts(wanted, settings.request_bytes_max, settings.connections_max, self._mark_for)
+        if settings.postgres is None:
+            self.listener.visits = StreamVisits(self.port, settings.request_bytes_max, self._loop.call_later)
+            self._client.on_stream_news = self.listener.visits.on_news
 
     async def serve(self, listening: socket.socket | None) -> None:
         """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""

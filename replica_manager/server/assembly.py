@@ -199,6 +199,7 @@ class ServerAssembly:
         )
         standby = self._open_archive(core)
         self._reloader.follow(self._apply_settings, self._stack)
+        self._listeners.streams = self.server.service_watch.streams
         self._ports = ClientPorts(
             self._config,
             self._id,

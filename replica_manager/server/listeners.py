@@ -20,6 +20,7 @@ from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.intake.kept_sockets import KeptSockets
 from replica_manager.intake.link_admission import ProxyJudge, ProxyLinks
 from replica_manager.intake.port import IntakePort
+from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.intake.write_groups import WriteGroups
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
@@ -31,6 +32,7 @@ from replica_manager.server.group_ports import EnvelopePort, GroupingPort, Group
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.settings import request_bytes_max
+from replica_manager.server.stream_ports import StreamListeners, VisitPort
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.event_loop import close_server
 from replica_manager.system.tcp import admit_connections, drop_dead_clients, family_of, port_failure
@@ -79,6 +81,7 @@ class ServerListeners:
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
         self._list_servers, self._judge, self._last_request = list_servers, judge, last_request
         self._is_running = is_running
+        self.streams = StreamListeners()
 
     def certificate_status(self) -> SiteCertificate | None:
         """Describe the site certificate for the status, if there is one."""
@@ -97,11 +100,16 @@ class ServerListeners:
 
     def http(self, port: IntakePort, connections_max: int, groups: GroupIntake | None = None) -> HttpListener:
         """Return the listener for HTTP clients. With `groups`, it groups their writes."""
+        limit, call_later = self._config.limits.request_bytes_max, asyncio.get_running_loop().call_later
+        visits = StreamVisits(port, limit, call_later)
+        self.streams.add_own(visits)
         if groups is not None:
-            writes = WriteGroups(groups.is_offered, monotonic_ms, asyncio.get_running_loop().call_later)
+            writes = WriteGroups(groups.is_offered, monotonic_ms, call_later)
             port = GroupingPort(EnvelopePort(port, groups), writes)
-        limit = self._config.limits.request_bytes_max
-        return HttpListener(port, limit, connections_max, self._rejected, monotonic_ms, self._door, reuses_clients=True)
+        parts = (port, limit, connections_max, self._rejected, monotonic_ms, self._door)
+        listener = HttpListener(*parts, reuses_clients=True)
+        listener.visits = visits
+        return listener
 
     def framed(
         self,
@@ -125,6 +133,8 @@ class ServerListeners:
         if groups is not None:
             keyed = EnvelopePort(keyed, groups)
             checked = EnvelopePort(checked, groups, lambda member: is_one_request(member, limit, heads))
+        if self._config.service.listen == "http":
+            keyed = VisitPort(port, keyed, self.streams)
         parts = (checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
         links = ProxyLinks(self._judge, keyed, self._config.front.is_enabled)
         return FramedListener(

@@ -1,118 +1,140 @@
-"""A client's request to a kept server, which runs only while that client waits for it."""
+"""One client's connection to a kept server.
+
+Bytes move only while the server is frozen, so it sees them at the same point on all replicas.
+"""
 
 import select
 import socket
-import time
+from collections import deque
 from contextlib import suppress
+from http import HTTPStatus
 
-from exec_wrapper.adapters.daemons.steps import Steps
 from exec_wrapper.adapters.errors import RequestFailed
-from exec_wrapper.adapters.http.exchange import Connection, read_body, read_head, whole_reply
-from exec_wrapper.adapters.http.framings import rewrite_reply
+from exec_wrapper.adapters.http.exchange import READ_BYTES, connect
+from exec_wrapper.adapters.http.framings import has_framing, rewrite_reply
+from exec_wrapper.adapters.http.reply_reader import Body, ReplyReader
 from exec_wrapper.adapters.http.service import address_for
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Description
 
 NO_REPLY = http.error_reply(502, "no-reply", "The service has sent no complete reply. Its changes were kept.")
-LATE_REPLY = http.error_reply(
-    504, "late-reply", "The service has not finished its reply in time. Its changes were kept."
-)
-STREAM = http.error_reply(501, "endless-reply", "A cell cannot pass an event stream on. Its changes were kept.")
 _CONNECT_S = 10.0
-_REMEMBERED_BYTES_MAX = 1 << 20
 _PIECE_BYTES = 30_000
 """This is one packet, so a blocked reader cannot wake amid it. How TCP would split more depends on real time."""
 
 
-class _Late(Exception):
-    """Raised when the server's time for a reply is up."""
+class ClientConnection:
+    """Sends one request, and collects the reply. No method waits for the server."""
 
-
-class _Failure(Exception):
-    """Carries a failure of the server past the handler for failures of the connection."""
-
-
-class ClientConnection(Connection):
-    """Bytes move only while the server is frozen, so it sees them at the same point on all replicas."""
-
-    def __init__(self, description: Description, request: http.HttpRequest) -> None:
+    def __init__(
+        self, description: Description, request: http.HttpRequest, body_bytes_max: int, may_switch: bool = False
+    ) -> None:
         """Raises `RequestFailed` if the server does not listen."""
-        output: list[bytes | memoryview] = [request.head(), request.body]
-        super().__init__(address_for(request, description), output, time.monotonic() + _CONNECT_S, lambda: None, ())
-        if self._socket.family != socket.AF_UNIX:  # As in the supervisor's `stop_pacing`.
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
-        self._description, self._method = description, request.method
-        self._received = bytearray()
-        """The beginning of the reply. A later run parses it again."""
-        self._steps: Steps
-        for _ in output:
-            self._send_piece()
+        head = request.head(b"Upgrade" if may_switch else b"close")
+        self.socket = connect(address_for(request, description), head, _CONNECT_S)
+        if self.socket.family != socket.AF_UNIX:  # As in the supervisor's `stop_pacing`.
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+        self.method, self.takes_chunks = request.method, request.lines[0].endswith(b"1.1")
+        self.reader, self.body = ReplyReader(request.method, may_switch), Body(body_bytes_max)
+        self.is_broken = False
+        """Whether the reply is malformed, or has ended too early."""
+        self._description = description
+        self._unsent: deque[memoryview] = deque()
+        self.unsent_bytes = 0
+        self.queue(head)
+        self.queue(request.body)
+        for _ in range(len(self._unsent)):
+            self.send_piece()
 
-    def read_reply(self, steps: Steps, body_bytes_max: int) -> http.HttpReply:
-        """Let the server work until its reply is complete. Whatever it replies or fails to reply, it lives on.
+    def close(self) -> None:
+        self.socket.close()
+        self._drop_unsent()
 
-        Raises:
-            Suspended: call this again in a later run.
-            RequestFailed: a step of the server has failed.
-        """
-        self._steps, self._buffer = steps, bytes(self._received)
-        try:
-            status, reason, lines = read_head(self)
-            has_body = http.has_body(status, self._method)
-            if has_body and _is_endless(lines):
-                return STREAM
-            reply = whole_reply(status, reason, lines, read_body(self, lines) if has_body else (), body_bytes_max)
-        except _Late:
-            return LATE_REPLY
-        except _Failure as failure:
-            raise failure.args[0] from None
-        except RequestFailed:
-            return NO_REPLY
-        return rewrite_reply(reply, self._description.dropped_headers, self._description.framings)
+    # ── to the server ──
 
-    def _receive(self) -> bytes:
-        data = super()._receive()
-        if len(self._received) <= _REMEMBERED_BYTES_MAX:
-            self._received += data
-        return data
+    def queue(self, data: bytes | memoryview) -> None:
+        """Have `send_piece` send more."""
+        if len(data):
+            self._unsent.append(memoryview(data))
+            self.unsent_bytes += len(data)
 
-    def _send(self) -> None:
-        """Only `_send_piece` sends."""
-
-    def _send_piece(self) -> bool:
+    def send_piece(self) -> bool:
         """Return whether it has sent something."""
-        if not self._output:
+        if not self._unsent:
             return False
         try:
-            rest = self._output[0][self._socket.send(self._output[0][:_PIECE_BYTES]) :]
+            size = self.socket.send(self._unsent[0][:_PIECE_BYTES])
         except BlockingIOError:
             return False
         except OSError:
-            self._output.clear()
+            self._drop_unsent()
             return False
-        self._output[:1] = [rest] if len(rest) else []
+        self.unsent_bytes -= size
+        if len(rest := self._unsent.popleft()[size:]):
+            self._unsent.appendleft(rest)
         return True
 
-    def _await_socket(self) -> None:
-        steps, may_suspend = self._steps, len(self._received) <= _REMEMBERED_BYTES_MAX
-        try:
-            while not self._has_input():
-                if not steps.work() or self._has_input() or self._send_piece():
-                    continue
-                if not steps.wait(self._is_ready, may_suspend):
-                    raise _Late
-        except RequestFailed as error:
-            raise _Failure(error) from error
+    def _drop_unsent(self) -> None:
+        self._unsent.clear()
+        self.unsent_bytes = 0
 
-    def _has_input(self) -> bool:
+    def is_ready(self, timeout_s: float) -> bool:
+        """Wait until `receive` or `send_piece` can do something, and return whether one can."""
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN | (select.POLLOUT if self._unsent else 0))
+        return bool(poll.poll(timeout_s * 1000))
+
+    # ── from the server ──
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the server has nothing more to say."""
+        return self.reader.is_complete or self.is_broken
+
+    def receive(self) -> bool:
+        """Read all that the server has sent, and return whether that was anything."""
+        has_read = False
+        while not self.is_over and (data := self._read()) is not None:
+            has_read = True
+            try:
+                self.body.add(self.reader.feed(data))
+            except RequestFailed:
+                self.is_broken = True
+        return has_read
+
+    def _read(self) -> bytes | None:
         with suppress(OSError):  # The server's kernel may hold bytes back until it has this acknowledgement.
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
-        return any(select.select([self._socket], [], [], 0))
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        try:
+            return self.socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return None
+        except OSError:  # A server that closes with unread input causes a reset. The framing shows what is missing.
+            return b""
 
-    def _is_ready(self, timeout_s: float) -> bool:
-        return any(select.select([self._socket], [self._socket] if self._output else [], [], timeout_s))
+    @property
+    def has_switched(self) -> bool:
+        """Whether it has become a WebSocket."""
+        return self.reader.head is not None and self.reader.head.status == HTTPStatus.SWITCHING_PROTOCOLS
 
+    @property
+    def is_event_stream(self) -> bool:
+        head = self.reader.head
+        if head is None or self.reader.length is not None or not http.has_body(head.status, self.method):
+            return False
+        return b"text/event-stream" in (http.header_value(head.header_lines, b"content-type") or b"").lower()
 
-def _is_endless(lines: list[bytes]) -> bool:
-    is_stream = b"text/event-stream" in (http.header_value(lines, b"content-type") or b"").lower()
-    return is_stream and http.header_value(lines, b"content-length") is None
+    @property
+    def can_be_split(self) -> bool:
+        """Whether the client can get a part of the reply, and would notice if the rest were missing."""
+        head = self.reader.head
+        if head is None or has_framing(head, self._description.framings):
+            return False
+        return self.takes_chunks or self.is_event_stream or self.reader.length is not None
+
+    def reply(self) -> http.HttpReply:
+        """Return the reply with its body so far."""
+        if self.reader.head is None or self.is_broken:
+            return NO_REPLY
+        reply = self.reader.head._replace(body=self.body.pieces)
+        return rewrite_reply(reply, self._description.dropped_headers, self._description.framings)

@@ -5,11 +5,13 @@ Its record is a `Life`, as for any daemon. Every request changes the history, si
 
 import logging
 import os
+import resource
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from http import HTTPStatus
 
 from exec_wrapper.adapters.daemons import rules
+from exec_wrapper.adapters.daemons.clients import DOWN, Clients, Run
 from exec_wrapper.adapters.daemons.companions import Companions
 from exec_wrapper.adapters.daemons.connection import NO_REPLY, ClientConnection
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
@@ -18,6 +20,8 @@ from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
 from exec_wrapper.adapters.daemons.runs import Daemons
 from exec_wrapper.adapters.daemons.steps import Steps, Suspended
+from exec_wrapper.adapters.daemons.streams import visits
+from exec_wrapper.adapters.daemons.streams.leases import Leases
 from exec_wrapper.adapters.errors import RequestFailed
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import accepts_connections
@@ -28,18 +32,20 @@ from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.keeper import Keeper
 from exec_wrapper.adapters.outside.ledger import INTERRUPTED, Verdict
 from exec_wrapper.adapters.outside.records import new_id
+from exec_wrapper.adapters.supervisor import NEVER
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
+from exec_wrapper.protocol.streams import KEY, RING, STREAMS_MAX, Visit, tag_in
 from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
 
-Wish = http.HttpRequest | str
-"""A request for the server, the argument of the job `SERVER`, `RESTART_JOB`, `ANSWER` or `PRECEDE`."""
+Wish = http.HttpRequest | Visit | str
+"""A request for the server, a visit, the argument of the job `SERVER`, `RESTART_JOB`, `ANSWER` or `PRECEDE`."""
 ANSWER = "answer"
 """The wish of a gateway that brings the answer to a call."""
 PRECEDE = "precede"
@@ -49,10 +55,8 @@ _TICKS = (RUN, RESUME)
 _DONE, _HAS_MORE, _HAS_FAILED = (
     http.HttpReply(*status, [], []) for status in ((200, b"OK"), (202, b"Accepted"), (409, b"Conflict"))
 )
-_DOWN = http.error_reply(503, "service-down", "The service has stopped, and starts again soon. Nothing was changed.")
-_DOWN.header_lines.append(b"Retry-After: 1")
-_APART_US = 1000
-"""Between a reply and the next request, even if the clock is ahead. Programs make names from its milliseconds."""
+_FILES_MAX = 2 * STREAMS_MAX + 96
+"""The kernel's default hard limit. The server inherits it, and its nginx needs two files for each stream."""
 _RETRY_PAUSE_US = 200_000
 _RETRIES: dict[int, int] = {HTTPStatus.SERVICE_UNAVAILABLE: 50}
 _CONTAINER_RETRIES = {**_RETRIES, HTTPStatus.BAD_GATEWAY: 300}
@@ -69,8 +73,6 @@ class KeptServer:
         self._start_ms = max(spec.ready_timeout_ms for spec in self._processes)
         self._due_us = 0
         """When it has work to do, even if nothing else happens."""
-        self._served_us = 0
-        """Its time at its last reply."""
         self._leap_us = 0
         """Shortly before the last command or job, whose changes it must not see at an earlier time (J4)."""
         self._lag_us = 0
@@ -86,10 +88,17 @@ class KeptServer:
         self._parked = ""
         """The id under which the ledger has parked its first open call."""
         self._request: http.HttpRequest | None = None
-        self._connection: ClientConnection | None = None
         self._error: http.HttpReply | None = None
-        """Between runs, these three are those of the client that waits for that call (J7)."""
+        """Between runs, these two are those of the client that waits for that call (J7)."""
         self._lost: LostWrites
+        self._clients, self._bell = Clients(upkeep.description), visits.Bell()
+        files_now, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(files_now, min(_FILES_MAX, files_max)), files_max))
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._close_client()
+        self._clients.streams.close()
 
     def is_lost(self, wish: Wish) -> bool:
         """Return whether this replica must abstain, because it lacks the server that has made the state (J2)."""
@@ -110,11 +119,38 @@ class KeptServer:
             return False
         return True
 
-    def decide(self, wish: Wish, execution: Execution) -> Verdict | None:
+    def decide(self, wish: Wish, execution: Execution, result_bytes_max: int) -> Verdict | None:
         """Return the verdict, unless the server has to `run`."""
-        life, now_us = self._daemons.life(SERVER), execution.ordered.timestamp_us
-        if execution.is_tentative and self._ledger.is_held:  # Any request may change the server's memory.
+        life, is_held = self._daemons.life(SERVER), execution.is_tentative and self._ledger.is_held
+        if is_held and not isinstance(wish, Visit):  # Any request may change the server's memory.
             return self._ledger.finish(execution, _DONE, has_changes=True)
+        verdict = Verdict(_DONE, {}) if is_held else self._decide(wish, execution, life)
+        if verdict is None or not (isinstance(wish, Visit) or wish in _TICKS):
+            return verdict
+        leases = self._leases(wish, execution.ordered, life)
+        if isinstance(wish, Visit):
+            reply = visits.answer(wish, leases, execution.ordered, visits.batch_bytes(result_bytes_max), not is_held)
+            verdict = verdict._replace(reply=reply)
+        return verdict._replace(writes={**verdict.writes, **leases.writes()})
+
+    def _leases(self, wish: Wish, context: RequestContext, life: Life) -> Leases:
+        leases = Leases(self._keeper.store, context, life.number)
+        if isinstance(wish, Visit):
+            visits.begin(wish, leases)
+        leases.expire()
+        return leases
+
+    def ring(self, context: RequestContext) -> None:
+        """After a request, call the listeners that should visit."""
+        if KEY in self._keeper.store:
+            life, table = self._daemons.life(SERVER), self._clients.streams
+            leases = Leases(self._keeper.store, context, life.number)
+            held, due_us = (table.waiting_listeners, self._due_us) if life.history and table else (set(), NEVER)
+            for ring in self._bell.rings(leases, held, life.number, due_us, context):
+                self._upkeep.notices.append(Notice(RING, ring.encode()))
+
+    def _decide(self, wish: Wish, execution: Execution, life: Life) -> Verdict | None:
+        now_us = execution.ordered.timestamp_us
         if wish == RESET:
             return self.end(_DONE, now_us, _LOST)
         is_parked = bool(life.history) and not self._lacks_server() and self._ledger.is_parked(self._parked)
@@ -123,13 +159,14 @@ class KeptServer:
             return None if is_awaited else self._ledger.fail(execution, INTERRUPTED)
         if life.history:
             has_work = now_us >= self._due_us or self._daemons.has_missed_change(SERVER)
-            if wish in _TICKS and not has_work and is_parked == bool(self._parked):
+            has_work |= bool(self._clients.streams.waiting_listeners)
+            if _only_passes_time(wish) and not has_work and is_parked == bool(self._parked):
                 return Verdict(_DONE, {})
             return Verdict(_HAS_MORE, {}) if wish in _STOPS and is_parked else None
         if wish == RESTART_JOB:
             return _verdict(_HAS_FAILED if life.failure else _DONE, rules.held(life, now_us))
-        if wish == RESTART or not (wish == RESUME or rules.is_due(life, now_us)):
-            return Verdict(_DOWN if isinstance(wish, http.HttpRequest) else _DONE, {})
+        if wish == RESTART or isinstance(wish, Visit) or not (wish == RESUME or rules.is_due(life, now_us)):
+            return Verdict(DOWN if isinstance(wish, http.HttpRequest) else _DONE, {})
         return None
 
     def end(self, reply: http.HttpReply, now_us: int, failure: str) -> Verdict:
@@ -139,7 +176,7 @@ class KeptServer:
             self._report_start(f"the server does not start: {failure}")
         return _verdict(reply, self._daemons.ended(SERVER, self._daemons.life(SERVER), now_us, failure))
 
-    def run(self, wish: Wish, execution: Execution, body_bytes_max: int) -> Verdict:
+    def run(self, wish: Wish, execution: Execution, result_bytes_max: int) -> Verdict:
         """Start the server if necessary, and let it catch up with the agreed time. Then carry out the wish.
 
         Raises:
@@ -149,47 +186,27 @@ class KeptServer:
         now_us, is_new = context.timestamp_us, not life.history or self._lacks_server()
         if is_new:
             life = self._begin(life, context)
-        server = self._daemons.kept(SERVER)
+        server, table = self._daemons.kept(SERVER), self._clients.streams
         server.follow_clock(now_us)
         server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
         server.sequence = context.sequence
-        starts_daemons = self._has_listened and wish in _TICKS and bool(self._companions.startable())
-        is_guarded, is_restart = self._has_listened and not starts_daemons, not self._has_listened or wish in _STOPS
-        with self._stepping(server, execution, is_guarded, is_restart) as steps:
-            if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
-                self._companions.start()
-                has_answer, ending = self._pass_answer(server, execution), steps.finish()
-            else:
-                has_answer, ending = self._catch_up(wish, steps, execution)
-            reply, ending = self._carry_out(wish, steps, ending, body_bytes_max)
-            while server.calls and not ending.has_exited and not self._keeper.fits_call(server.calls[0].call):
-                server.refuse_calls("the call is too large to be stored")
-                reply, ending = self._carry_out(ANSWER, steps, steps.finish(), body_bytes_max, reply)
-            if not ending.has_exited:
-                self._companions.reap()
-            self._lost.check_background()
-            failure = "" if wish in _STOPS or ending.is_cut else self._exit()
-            if failure := failure or self._lost.of_open_file:
-                reply, ending = reply or NO_REPLY, steps.stop(ending)._replace(failure=failure)
-                self.close_client()
-                self._lost.check_background()
-        if self._lost.in_background and wish in _STOPS and ending.has_exited:
-            reply, ending = _HAS_FAILED, ending._replace(failure=ending.failure or self._lost.in_background)
-        if ending.is_cut and not (self._has_listened or server.calls):  # The start goes on in the next run.
-            self._upkeep.service.report_start(True)
-        server.cut_us = now_us if ending.is_cut else None
-        self._due_us = 0 if ending.is_cut else server.time_us + ending.due_us
-        if self._has_listened:
-            self._due_us = min(self._due_us, self._companions.due_us)
+        run = Run(server, self._new_steps(server), self._leases(wish, context, life), result_bytes_max)
+        table.has_changed = False
+        table.drop_orphans(run.leases)
+        reply, ending, has_answer = self._work(wish, execution, run)
+        self._note_ending(server, ending, now_us)
+        reply = self._hand_over(wish, run, ending, context) or reply
         call = None if ending.has_exited else next(((one.call, one.rule) for one in server.calls), None)
         if self._parked and not (has_answer or server.has_parked_call):  # No other call may get its answer.
             self._parked, has_answer = "", True
         verdict, self._parked = self._ledger.end_server_run(execution, reply, call, self._parked)
+        verdict.writes.update(run.leases.writes())
         server.has_parked_call = bool(self._parked)
         if self._lost.in_background and not self._ledger.refuses_writes:
             verdict.writes[losses.REFUSING] = b"1"
-        is_unchanged = not (is_new or ending.has_exited or has_answer) and life == rules.recovered(life, now_us)
-        if wish in (*_TICKS, PRECEDE) and is_unchanged and not (verdict.writes or self._upkeep.state.read_early()):
+        has_changed = is_new or ending.has_exited or has_answer or table.has_changed or bool(verdict.writes)
+        has_changed |= life != rules.recovered(life, now_us)
+        if (wish == PRECEDE or _only_passes_time(wish)) and not (has_changed or self._upkeep.state.read_early()):
             server.sequence -= wish == PRECEDE  # It sees nothing of the request that follows, which may be undone.
             return verdict._replace(keeps_changes=False)  # J4
         server.history = new_id(context, 0)
@@ -198,11 +215,63 @@ class KeptServer:
             life = self._after_exit(life._replace(reached_us=server.time_us), wish, now_us, ending.failure)
         return verdict._replace(writes={**verdict.writes, rules.key_of(SERVER): m.pack(life)})
 
+    def _work(self, wish: Wish, execution: Execution, run: Run) -> tuple[http.HttpReply | None, Ending, bool]:
+        """Take all steps of a run. Return the reply, the ending, and whether the server has got an answer."""
+        server, steps = run.server, run.steps
+        starts_daemons = self._has_listened and wish in _TICKS and bool(self._companions.startable())
+        is_guarded, is_restart = self._has_listened and not starts_daemons, not self._has_listened or wish in _STOPS
+        with self._stepping(server, execution, is_guarded, is_restart):
+            if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
+                self._companions.start()
+                has_answer, ending = self._pass_answer(server, execution), steps.finish()
+            else:
+                has_answer, ending = self._catch_up(wish, steps, execution)
+            reply, ending = self._carry_out(wish, run, ending)
+            while server.calls and not ending.has_exited and not self._keeper.fits_call(server.calls[0].call):
+                server.refuse_calls("the call is too large to be stored")
+                reply, ending = self._carry_out(ANSWER, run, steps.finish(), reply)
+            if not ending.has_exited:
+                self._companions.reap()
+            self._lost.check_background()
+            failure = "" if wish in _STOPS or ending.is_cut else self._exit()
+            if failure := failure or self._lost.of_open_file:
+                reply, ending = reply or NO_REPLY, self._clients.stop_server(steps, ending)._replace(failure=failure)
+                self._close_client()
+                self._lost.check_background()
+        if self._lost.in_background and wish in _STOPS and ending.has_exited:
+            reply, ending = _HAS_FAILED, ending._replace(failure=ending.failure or self._lost.in_background)
+        return reply, ending, has_answer
+
+    def _note_ending(self, server: KeptDaemon, ending: Ending, now_us: int) -> None:
+        if ending.is_cut and not (self._has_listened or server.calls):  # The start goes on in the next run.
+            self._upkeep.service.report_start(True)
+        server.cut_us = now_us if ending.is_cut else None
+        self._due_us = 0 if ending.is_cut else server.time_us + ending.due_us
+        if self._has_listened:
+            self._due_us = min(self._due_us, self._companions.due_us)
+
+    def _hand_over(self, wish: Wish, run: Run, ending: Ending, context: RequestContext) -> http.HttpReply | None:
+        """Record the streams' output. Return the reply if the wish is a visit."""
+        table, batch_bytes = self._clients.streams, visits.batch_bytes(run.result_bytes_max)
+        if self._lost.in_background:  # Any later message might acknowledge the write that was lost (I6).
+            table.cut_all()
+        if ending.has_exited:
+            table.hang_up()
+        table.hand_over(run.leases, context.timestamp_us, batch_bytes)
+        if isinstance(wish, http.HttpRequest) and table and (tag := tag_in(wish.lines)):
+            self._bell.note_client(tag.listener, context.timestamp_us)
+        if not isinstance(wish, Visit):
+            return None
+        if wish.events:
+            self._bell.note_client(wish.listener, context.timestamp_us)
+        return visits.answer(wish, run.leases, context, batch_bytes, has_taken_input=True)
+
     def _begin(self, life: Life, context: RequestContext) -> Life:
         """Start the server. If the last life had cron, the daemons start with it, and the clock catches up (J8)."""
-        self.close_client()
-        self._has_listened, self._had_cron, self._parked, self._served_us = False, False, "", 0
+        self.close()
+        self._has_listened, self._had_cron, self._parked = False, False, ""
         description = self._upkeep.description
+        self._clients = Clients(description)
         self._pages, self._warm_up_failure = [*description.warm_up] or [Request("/")] * bool(description.container), ""
         self._retries = dict(_CONTAINER_RETRIES if description.container else _RETRIES)
         server = self._daemons.start(SERVER, life, context)
@@ -217,7 +286,7 @@ class KeptServer:
     def _catch_up(self, wish: Wish, steps: Steps, execution: Execution) -> tuple[bool, Ending]:
         """Fire the timers that are due, and pass on an answer at its time. Return whether there was one (J4)."""
         server, now_us = self._daemons.kept(SERVER), execution.ordered.timestamp_us
-        may_lag = wish in (*_TICKS, ANSWER) and self._request is None
+        may_lag = (wish == ANSWER or _only_passes_time(wish)) and self._request is None
         leap_us = max(min(self._leap_us, now_us), now_us - rules.CATCH_UP_US_MAX)
         self._leap_us = 0
         ending = steps.catch_up(leap_us, now_us - self._lag_us * may_lag) if server.calls else None
@@ -231,61 +300,63 @@ class KeptServer:
         """Answer the parked call, if this run brings its answer or the ledger has given it up."""
         is_abandoned = bool(self._parked) and not self._ledger.is_parked(self._parked)
         if is_abandoned:
-            self.close_client()
+            self._close_client()
             self._parked = ""
         if (is_abandoned or execution.resume) and server.has_parked_call:
             server.answer_first_call(execution.take_answer() or m.NO_ANSWER)
         return is_abandoned or execution.resume is not None
 
     def _carry_out(
-        self, wish: Wish, steps: Steps, ending: Ending, body_bytes_max: int, reply: http.HttpReply | None = None
+        self, wish: Wish, run: Run, ending: Ending, reply: http.HttpReply | None = None
     ) -> tuple[http.HttpReply | None, Ending]:
         """Return no reply if a client must wait for a call. `reply` is one that this run has already produced."""
         if isinstance(wish, http.HttpRequest):
             self._request = wish
         if self._request is not None:
             with suppress(Suspended):
-                return self._answer(steps, self._request, body_bytes_max, ending)
+                return self._answer(run, self._request, ending)
             self._error = self._lost.check_request() or self._error
             return None, ending._replace(is_cut=True)
         if wish in _STOPS and not ending.has_exited:
-            return self._stop(steps)
+            return self._stop(run.steps)
         if not (self._has_listened or ending.has_exited or ending.is_cut):
             with suppress(Suspended):
-                self._await_start(steps)
-            ending = steps.finish()
+                self._await_start(run)
+            ending = run.steps.finish()
+        if isinstance(wish, Visit) and wish.events:
+            self._clients.streams.take_input(wish, self._ledger.refuses_writes)
+        ending = self._clients.settle(run.steps, ending)
         return reply or (_HAS_MORE if ending.is_cut else _DONE), ending
 
-    def _answer(
-        self, steps: Steps, request: http.HttpRequest, body_bytes_max: int, ending: Ending
-    ) -> tuple[http.HttpReply, Ending]:
+    def _answer(self, run: Run, request: http.HttpRequest, ending: Ending) -> tuple[http.HttpReply, Ending]:
         if not self._has_listened:  # What a start writes outside the stores, the next start writes again.
-            if not self._await_start(steps):
-                self.close_client()
-                return NO_REPLY, steps.finish()
+            if not self._await_start(run):
+                self._close_client()
+                return NO_REPLY, run.steps.finish()
             self._upkeep.service.unreplicated.begin_guard()
-        if self._connection is None and not ending.is_cut:
+        if self._clients.present is None and not ending.is_cut:
             self._lost.check_background()
         if self._lost.in_background and not request.head().startswith(losses.SAFE_METHODS):
-            self.close_client()
+            self._close_client()
             return losses.REFUSED, ending
-        earlier_error = self._error
-        reply, ending = self._serve(steps, request, body_bytes_max), steps.finish()
-        return self._lost.check_request() or earlier_error or reply, ending
+        reply, earlier_error = self._clients.serve(request, run), self._error
+        self._close_client()
+        ending = run.steps.finish()
+        return self._lost.check_request() or earlier_error or reply, self._clients.settle(run.steps, ending)
 
     def _stop(self, steps: Steps) -> tuple[http.HttpReply, Ending]:
         """Stop the daemons, which may take further runs, and then the server (J8)."""
         server, companions = self._daemons.kept(SERVER), self._companions
         has_cron = is_cron(server.programs)
         if has_cron and not rules.may_stop_cron(server.time_us):
-            return _HAS_MORE, steps.finish()
+            return _HAS_MORE, self._clients.settle(steps, steps.finish())
         companions.signal_stop()
-        ending = steps.finish()
+        ending = self._clients.settle(steps, steps.finish())
         companions.reap()
         if not ending.has_exited and (companions.are_stopping or server.calls):
             return _HAS_MORE, ending
         self._had_cron = has_cron
-        ending = steps.stop(ending)
+        ending = self._clients.stop_server(steps, ending)
         return _HAS_FAILED if ending.failure or companions.has_failed else _DONE, ending
 
     def _after_exit(self, life: Life, wish: Wish, now_us: int, failure: str) -> Life:
@@ -299,24 +370,9 @@ class KeptServer:
         life = self._daemons.ended(SERVER, life._replace(is_stopping=True), now_us, failure)
         return rules.held(life, now_us) if wish == RESTART_JOB else life._replace(not_before_us=0)
 
-    def _serve(self, steps: Steps, request: http.HttpRequest, body_bytes_max: int) -> http.HttpReply:
-        steps.allow(self._upkeep.description.request_timeout_ms)
-        server = self._daemons.kept(SERVER)
-        if self._connection is None:
-            if 0 <= server.time_us - self._served_us < _APART_US:
-                server.leap(self._served_us + _APART_US)
-            with suppress(RequestFailed):  # It has just exited, or is about to listen again.
-                self._connection = ClientConnection(self._upkeep.description, request)
-        reply = self._connection.read_reply(steps, body_bytes_max) if self._connection else _DOWN
-        self._served_us = server.time_us
-        self.close_client()
-        return reply
-
-    def close_client(self) -> None:
-        """Close the connection of the present client, if there is one."""
-        if self._connection is not None:
-            self._connection.close()
-        self._request = self._connection = self._error = None
+    def _close_client(self) -> None:
+        self._clients.close_present()
+        self._request = self._error = None
 
     def _exit(self) -> str:
         """Describe the exit of one of the server's processes, if there was one. The others must then stop (J6)."""
@@ -324,8 +380,9 @@ class KeptServer:
         texts = (f"process {spec.name} has exited with status {status}" for spec, status in exits if status is not None)
         return next(texts, "")
 
-    def _await_start(self, steps: Steps) -> bool:
+    def _await_start(self, run: Run) -> bool:
         """Wait until every process listens, and request the warm-up pages. Return False if a process exits first."""
+        steps = run.steps
         steps.allow(self._start_ms)
         for address in filter(None, (spec.ready_address for spec in self._processes)):
             while not ((is_idle := steps.work()) and accepts_connections(address)):
@@ -334,18 +391,18 @@ class KeptServer:
                 if is_idle and not steps.wait():
                     raise RequestFailed(f"it does not listen at {address}")
         while self._pages and not self._exit():
-            self._request_next_page(steps)
+            self._request_next_page(run)
         if self._exit():
             return False
         self._has_listened = True
         self._report_start(self._warm_up_failure)
         return True
 
-    def _request_next_page(self, steps: Steps) -> None:
+    def _request_next_page(self, run: Run) -> None:
         """A page that waits for a call is not repeated, since that call may be an effect."""
-        description, server, page = self._upkeep.description, self._daemons.kept(SERVER), self._pages.pop(0)
-        with closing(ClientConnection(description, own_request(page, description))) as connection:
-            status = connection.read_reply(steps, 0).status
+        description, server, steps, page = self._upkeep.description, run.server, run.steps, self._pages.pop(0)
+        with closing(ClientConnection(description, own_request(page, description), 0)) as connection:
+            status = (self._clients.await_reply(connection, run) or NO_REPLY).status
         if self._retries.get(status):
             self._retries[status] -= 1
             self._pages.insert(0, page)
@@ -360,13 +417,15 @@ class KeptServer:
             _logger.warning("%s", failure)
         self._upkeep.notices.append(Notice(WARM_UP_FAILED, failure))
 
+    def _new_steps(self, server: KeptDaemon) -> Steps:
+        description = self._upkeep.description
+        steps = Steps(server, DiskGuard(description))
+        steps.allow(description.request_timeout_ms if self._has_listened else self._start_ms)
+        return steps
+
     @contextmanager
-    def _stepping(
-        self, server: KeptDaemon, execution: Execution, is_guarded: bool, is_restart: bool
-    ) -> Iterator[Steps]:
-        upkeep, context = self._upkeep, execution.ordered
-        service, steps = upkeep.service, Steps(server, DiskGuard(upkeep.description))
-        steps.allow(upkeep.description.request_timeout_ms if self._has_listened else self._start_ms)
+    def _stepping(self, server: KeptDaemon, execution: Execution, is_guarded: bool, is_restart: bool) -> Iterator[None]:
+        upkeep, service, context = self._upkeep, self._upkeep.service, execution.ordered
         service.shim.set_run_time(context.timestamp_us)
         self._lost = LostWrites(upkeep, server)
         with (
@@ -376,9 +435,13 @@ class KeptServer:
             service.unreplicated.guarded(is_guarded),
             service.shim.request(server.time_us, context.seed),
         ):
-            yield steps
+            yield
         if not service.are_databases_running():
             raise RequestFailed("a database has exited")
+
+
+def _only_passes_time(wish: Wish) -> bool:
+    return wish in _TICKS or (isinstance(wish, Visit) and not wish.events)
 
 
 def _verdict(reply: http.HttpReply, life: Life) -> Verdict:

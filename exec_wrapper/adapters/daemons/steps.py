@@ -28,7 +28,9 @@ class Steps:
 
     def __init__(self, server: KeptDaemon, disk: DiskGuard) -> None:
         self._server, self._disk = server, disk
-        self._deadline_s, self._waits_us, self._due_us = 0.0, 0, 0
+        self._deadline_s, self._waits_us = 0.0, 0
+        self.due_us = 0
+        """The time to its next timer, when `work` last found it idle."""
 
     def allow(self, time_ms: int) -> None:
         """From now on, the server may work for this long, and also wait for this long."""
@@ -78,10 +80,10 @@ class Steps:
         """Let it run for a while without moving its clock, and return whether it is then idle."""
         due_us = self._server.step(self._check)
         if due_us is not None:
-            self._due_us = due_us
+            self.due_us = due_us
         return due_us is not None
 
-    def wait(self, sleep: Callable[[float], bool] = _sleep, may_suspend: bool = True) -> bool:
+    def wait(self, sleep: Callable[[float], bool] = _sleep) -> bool:
         """Move an idle server's clock to its next timer, unless `sleep` returns True. Return False if its time is up.
 
         The wait takes its real length, so that the server's clock never gets ahead of the cell's.
@@ -91,17 +93,17 @@ class Steps:
         """
         if self._server.has_exited:
             return False
-        if self._server.calls and self._server.may_pause() and may_suspend:
+        if self._server.calls and self._server.may_pause():
             raise Suspended
-        if self._server.refuse_calls(*() if may_suspend else ["the reply to its request had already exceeded 1 MiB"]):
+        if self._server.refuse_calls():
             return True
-        length_us = min(self._due_us, self._waits_us)
+        length_us = min(self.due_us, self._waits_us)
         self._deadline_s += length_us / 1e6
         if sleep(length_us / 1e6):
             return True
         self._waits_us -= length_us
         self._server.leap(self._server.time_us + length_us)
-        return length_us == self._due_us
+        return length_us == self.due_us
 
     def pause(self, length_us: int) -> Ending:
         """Let this much time pass."""
@@ -112,13 +114,17 @@ class Steps:
         """Let the server see that a connection is closed, and end any transaction."""
         return self._run(0, self._server.time_us)
 
-    def stop(self, ending: Ending) -> Ending:
-        """Let its next timers fire, since many servers save from those and not at a signal. Then stop it (J3)."""
+    def drain(self, ending: Ending) -> Ending:
+        """Let its next timers fire, since many servers save from those and not at a signal (J3)."""
         end_us = self._server.time_us + _DRAIN_US
         self._server.drop_parked_call()
         while not ending.has_exited and self._server.time_us + ending.due_us < end_us:
             self._server.refuse_calls("the server was stopping")
             ending = self.pause(max(ending.due_us, _DRAIN_STEP_US))
+        return ending
+
+    def stop(self, ending: Ending) -> Ending:
+        """Send its stop signal, and let it run until it has exited."""
         while not ending.has_exited:
             self._server.refuse_calls("the server was stopping")
             ending = self._run(0, self._server.time_us, stops=True)

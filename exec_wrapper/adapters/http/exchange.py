@@ -1,30 +1,22 @@
 """Sends one HTTP request on a new connection and reads the reply. Deadlines are `time.monotonic` values."""
 
-import re
 import select
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
 from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, RequestTimeout
 from exec_wrapper.adapters.http.client_address import bind_to_peer, is_from_loopback
+from exec_wrapper.adapters.http.reply_reader import Body, ReplyReader
 from exec_wrapper.adapters.http.streams import StreamWatch
 from exec_wrapper.links import connect_unix
-from exec_wrapper.protocol.http_messages import (
-    HEAD_BYTES_MAX,
-    HttpReply,
-    HttpRequest,
-    chunk_size,
-    has_body,
-    header_value,
-)
+from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest
 
 OnWait = Callable[[], None]
 """Called every `WAIT_STEP_S` while the service is silent. It may raise `RequestFailed`."""
 WAIT_STEP_S = 0.1
-_READ_BYTES = 128 * 1024
-_STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-9][0-9]{2}) ?([^\r\n]*)")
+READ_BYTES = 128 * 1024
 
 
 def exchange(
@@ -56,40 +48,25 @@ def exchange(
 
 
 def _read_reply(connection: "Connection", method: bytes, body_bytes_max: int, watch: StreamWatch | None) -> HttpReply:
-    status, reason, lines = read_head(connection)
-    if watch is not None:
-        watch.on_head(lines)
-    pieces = read_body(connection, lines) if has_body(status, method) else ()
-    return whole_reply(status, reason, lines, pieces, body_bytes_max, watch)
-
-
-def whole_reply(
-    status: int,
-    reason: bytes,
-    lines: list[bytes],
-    pieces: Iterable[bytes],
-    body_bytes_max: int,
-    watch: StreamWatch | None = None,
-) -> HttpReply:
-    """Read all pieces of a body. The reply has none if they exceed `body_bytes_max`."""
-    body: list[bytes] | None = []
-    size = 0
-    for piece in pieces:
-        if watch is not None:
-            watch.on_piece(piece)
-        size += len(piece)
-        if body is None or size > body_bytes_max:
-            body = None
-        else:
-            body.append(piece)
-    return HttpReply(status, reason, lines, body)
+    reader, body = ReplyReader(method), Body(body_bytes_max)
+    while not reader.is_complete:
+        had_head = reader.head is not None
+        pieces = reader.feed(connection.receive())
+        if watch is not None and reader.head is not None:
+            if not had_head:
+                watch.on_head(reader.head.header_lines)
+            for piece in pieces:
+                watch.on_piece(piece)
+        body.add(pieces)
+    assert reader.head is not None
+    return reader.head._replace(body=body.pieces)
 
 
 def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None, alarms: Sequence[int] = ()) -> None:
     """Connect, send nothing, and return when the server has closed the connection. Raises as `exchange` does."""
     with closing(Connection(address, [], deadline_s, on_wait, alarms)) as connection:
         connection.end_output()
-        while connection.read(_READ_BYTES):
+        while connection.receive():
             pass
 
 
@@ -114,17 +91,12 @@ class Connection:
         alarms: Sequence[int],
         watch: StreamWatch | None = None,
     ) -> None:
-        is_remote = bool(output) and not is_from_loopback(bytes(output[0]))
-        try:
-            self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001), is_remote)
-        except OSError as error:
-            raise RequestFailed(f"cannot connect to {address}: {error}") from error
-        self._socket.setblocking(False)
+        head = bytes(output[0]) if output else b""
+        self._socket = connect(address, head, max(deadline_s - time.monotonic(), 0.001))
         self._output = [memoryview(part) for part in output if len(part)]
         self._deadline_s = deadline_s
         self._on_wait = on_wait
         self._watch = watch
-        self._buffer = b""
         self._poll = select.poll()
         for alarm in alarms:
             self._poll.register(alarm, select.POLLIN)
@@ -143,40 +115,18 @@ class Connection:
         self._watch, self._output, self._deadline_s = None, [], time.monotonic() + limit_s
         with suppress(RequestFailed):
             self.end_output()
-            while self._receive():
+            while self.receive():
                 pass
             return True
         return False
 
-    def read(self, bytes_max: int) -> bytes:
-        """Return between 1 and `bytes_max` bytes, or `b""` at the end of the stream."""
-        data = self._buffer or self._receive()
-        self._buffer = data[bytes_max:]
-        return data[:bytes_max]
-
-    def read_until(self, separator: bytes) -> bytes:
-        while separator not in self._buffer:
-            data = self._receive()
-            if not data or len(self._buffer) > HEAD_BYTES_MAX:
-                raise RequestFailed("the reply is incomplete")
-            self._buffer += data
-        line, _, self._buffer = self._buffer.partition(separator)
-        return line
-
-    def read_exactly(self, size: int) -> Iterator[bytes]:
-        while size:
-            piece = self.read(size)
-            if not piece:
-                raise RequestFailed("the reply's body is incomplete")
-            size -= len(piece)
-            yield piece
-
-    def _receive(self) -> bytes:
+    def receive(self) -> bytes:
+        """Return the next bytes, or `b""` at their end."""
         while True:
             self._send()
             self._await_socket()
             try:
-                return self._socket.recv(_READ_BYTES)
+                return self._socket.recv(READ_BYTES)
             except BlockingIOError:
                 continue
             except OSError:
@@ -203,6 +153,16 @@ class Connection:
             pass
         except OSError:
             self._output.clear()
+
+
+def connect(address: str, head: bytes, timeout_s: float) -> socket.socket:
+    """Return a socket that does not block, for the request with this head. Raises `RequestFailed`."""
+    try:
+        connection = _connect(address, timeout_s, is_remote=bool(head) and not is_from_loopback(head))
+    except OSError as error:
+        raise RequestFailed(f"cannot connect to {address}: {error}") from error
+    connection.setblocking(False)
+    return connection
 
 
 def _connect(address: str, timeout_s: float, is_remote: bool = False) -> socket.socket:
@@ -232,37 +192,3 @@ def _connect_loopback(port: int, timeout_s: float, is_remote: bool) -> socket.so
             return socket.create_connection(("::1", port), min(timeout_s, WAIT_STEP_S))
         raise
     return connection
-
-
-def read_head(connection: Connection) -> tuple[int, bytes, list[bytes]]:
-    """Return the status, the reason and the header lines of the final reply."""
-    while True:
-        first, *lines = connection.read_until(b"\r\n\r\n").split(b"\r\n")
-        match = _STATUS_LINE.fullmatch(first)
-        if match is None:
-            raise RequestFailed("the reply is not HTTP")
-        if int(match[1]) >= 200:
-            return int(match[1]), match[2], lines
-
-
-def read_body(connection: Connection, lines: list[bytes]) -> Iterator[bytes]:
-    """Yield the pieces of the body that follows these header lines."""
-    if b"chunked" in (header_value(lines, b"transfer-encoding") or b"").lower():
-        return _read_chunks(connection)
-    length = header_value(lines, b"content-length")
-    if length is None:
-        return iter(lambda: connection.read(_READ_BYTES), b"")
-    if not length.isdigit() or len(length) > 18:
-        raise RequestFailed("the reply's Content-Length is not a number")
-    return connection.read_exactly(int(length))
-
-
-def _read_chunks(connection: Connection) -> Iterator[bytes]:
-    while True:
-        size = chunk_size(connection.read_until(b"\r\n"))
-        if size is None:
-            raise RequestFailed("the reply has a malformed chunk")
-        if size == 0:
-            return
-        yield from connection.read_exactly(size)
-        connection.read_until(b"\r\n")

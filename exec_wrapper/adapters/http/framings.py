@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from exec_wrapper.protocol.http_messages import HttpReply, header_name, header_value
 
-_OWN_HEADER = re.compile(rb"(?:^|[\r\n])[ \t]*x-spare-(?:error|exit-status|outside)(?![\w-])", re.IGNORECASE)
+_OWN_HEADER = re.compile(rb"(?:^|[\r\n])[ \t]*x-spare-(?:error|exit-status|outside|stream)(?![\w-])", re.IGNORECASE)
 _GIT_LENGTH = re.compile(rb"[0-9a-f]{4}")
 _GIT_DATA, _GIT_PROGRESS, _GIT_ERROR = b"\1", b"\2", b"\3"
 _GIT_PAYLOAD_BYTES = 995
@@ -56,6 +56,12 @@ class Framing(NamedTuple):
 FRAMINGS = {
     "git": Framing((b"application/x-git-upload-pack-result", b"application/x-git-receive-pack-result"), reframe_git)
 }
+
+
+def has_framing(reply: HttpReply, framings: Sequence[str]) -> bool:
+    """Return whether `rewrite_reply` may need the whole body."""
+    content_type = header_value(reply.header_lines, b"content-type")
+    return any(content_type in FRAMINGS[name].content_types for name in framings)
 
 
 def rewrite_reply(reply: HttpReply, dropped_headers: Sequence[str], framings: Sequence[str]) -> HttpReply:

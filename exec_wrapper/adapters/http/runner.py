@@ -46,6 +46,7 @@ from exec_wrapper.protocol.operator_requests import (
     OperatorRequest,
     decode_operator_request,
 )
+from exec_wrapper.protocol.streams import decode_visit
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_LOST,
@@ -135,7 +136,7 @@ class Runner:
     def close(self) -> None:
         """Release what the `Upkeep` does not own."""
         if self._server:
-            self._server.close_client()
+            self._server.close()
 
     def take_notices(self) -> list[Notice]:
         """Return what the operator should learn about the service, once."""
@@ -293,6 +294,8 @@ class Runner:
         if not wanted.payload.startswith(PREFIX):
             request = http.parse_request(wanted.payload)
             return None if request is None or http.find_refusal(self._description.refusals, request) else request
+        if visit := decode_visit(wanted.payload):
+            return visit
         operator = decode_operator_request(wanted.payload)
         if operator is None or operator.kind != JOB:
             return None
@@ -315,13 +318,14 @@ class Runner:
             ended = server.end(error, context.timestamp_us, _cause_of(error))
             return verdict._replace(writes={**verdict.writes, **ended.writes})
 
-        if (decided := server.decide(wish, execution)) is not None:
+        if (decided := server.decide(wish, execution, self.result_bytes_max)) is not None:
             reply, update = self._carry_out(decided, context)
         else:
             run = partial(server.run, wish, execution, self.result_bytes_max)
             reply, update = self._attempt(execution, run, fail=fail)
         if isinstance(wish, http.HttpRequest) and not self._ledger.is_held:
             self.failures.count(execution.request.payload, reply)
+        server.ring(context)
         return reply, update
 
     def _attempt(

@@ -585,11 +585,14 @@ def _await_command(
     """Return the output of a command once it has exited, or None if that is larger than `bytes_max`."""
     assert child.stdout is not None
     pipe = child.stdout.fileno()
+    poll = select.poll()
+    for descriptor in (pipe, *alarms):
+        poll.register(descriptor, select.POLLIN)
     pieces: list[bytes] = []
     size = 0
     try:
         while (left_s := deadline_s - time.monotonic()) > 0:
-            if pipe not in select.select([pipe, *alarms], [], [], min(left_s, WAIT_STEP_S))[0]:
+            if pipe not in dict(poll.poll(min(left_s, WAIT_STEP_S) * 1000)):
                 on_wait()
                 continue
             piece = os.read(pipe, 65536)

@@ -22,6 +22,7 @@ from exec_wrapper.adapters.outside.outbox import Outbox
 from exec_wrapper.adapters.outside.records import Records, Writes, new_id
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.description import OutsideRule
 from exec_wrapper.protocol.operator_requests import (
     JOB,
@@ -47,7 +48,7 @@ _HOLD = "hold"
 """The id of the request that has the hold."""
 _NO_GATEWAY = "no-gateway"
 """The deadline that a parked request has missed, until a gateway has sent a poll after it."""
-_READS = (b"GET ", b"HEAD ", PREFIX + SCHEDULE.encode() + b" ")
+_READS = (b"GET ", b"HEAD ", PREFIX + SCHEDULE.encode() + b" ", streams.PREFIX)
 
 BUSY = http.error_reply(503, "busy", "Another request is waiting for an outside call. Nothing was changed; try again.")
 BUSY.header_lines.append(b"Retry-After: 1")
@@ -300,7 +301,7 @@ class Ledger:
         turn = self._turn(context)
         for parked in turn.all_parked():
             turn.abandon(parked, NOT_EXECUTED)
-        for key in [_NO_GATEWAY, *turn.records.select("ended.")]:
+        for key in [_NO_GATEWAY, *turn.records.select("ended.", streams.KEY)]:
             turn.records.delete(key)
         return turn.verdict(m.Status(m.GONE).reply())
 

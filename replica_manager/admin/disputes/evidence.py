@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from exec_wrapper.protocol import groups
+from exec_wrapper.protocol import groups, streams
 from exec_wrapper.protocol.checked_requests import without_mark
 from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
 from exec_wrapper.stores.labels import describe_update
@@ -149,6 +149,7 @@ def masked_evidence(
     """Mask a request and the results for it.
 
     The arguments, input and output of a management command are masked whole, because only admins may see them.
+    So are the messages on streams.
 
     Args:
         request: the request or its beginning.
@@ -166,7 +167,7 @@ def masked_evidence(
         answer = _Message(b"", sql.reply(examined)) if sql else _decode(examined, key, EXAMINED_BYTES_MAX)
         if nfs:
             answer = _Message(*nfs.split_reply(examined))
-        if shown.startswith(_COMMAND) or (request is None and EXIT_STATUS_HEADER in answer.head):
+        if shown.startswith((_COMMAND, streams.PREFIX)) or (request is None and EXIT_STATUS_HEADER in answer.head):
             answer = _Message(answer.head, marker(answer.body, key))
         texts = _masked_parts(answer, sql.update(change) if sql else change, key, known)
         parts = {name: _describe(text, block) for name, text in texts.items()}
@@ -192,6 +193,8 @@ def _masked_request(request: bytes, key: bytes) -> tuple[bytes, list[bytes]]:
     if groups.is_envelope(request):
         masked, known = _masked_members(request, key, [])
         return masked_request_line(request) + masked, known
+    if request.startswith(streams.PREFIX):  # No pattern finds a credential in the scrambled frames of a WebSocket.
+        return streams.PREFIX + marker(request, key), []
     if request.startswith(_COMMAND):
         # The service may repeat any argument or line of input, or the value in `name=value`, so all count as known.
         line, _, rest = request.partition(b"\r\n")

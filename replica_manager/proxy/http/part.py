@@ -44,7 +44,7 @@ class HttpPart(Part):
 
     @property
     def is_busy(self) -> bool:
-        return bool(self.listener.connections)
+        return bool(self.listener.connections) or (self.listener.visits is not None and self.listener.visits.is_busy)
 
     def finish(self) -> None:
         self.listener.finish()

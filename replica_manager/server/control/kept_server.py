@@ -41,6 +41,7 @@ class KeptServerRuns:
                 self._keeps[image] = await asyncio.to_thread(keeps_server, self._config, image)
         if images:
             self._server.core.keep_server(is_kept=any(map(self._keeps.get, images)))
+            self._server.service_watch.streams.offer(self._server.core.keeps_server)
 
     async def tick(self) -> None:
         """Order runs until the server has nothing more to do."""

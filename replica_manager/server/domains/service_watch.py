@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.errors import UpdateNotApplied
+from exec_wrapper.protocol.streams import RING
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_FAILING,
@@ -43,6 +44,7 @@ from replica_manager.protocol.status import Outbox, Store
 from replica_manager.server.domains.lost_writes import LostWrites
 from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
 from replica_manager.server.domains.store_watch import StoreWatch
+from replica_manager.server.stream_ports import StreamListeners
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 MEMORY_S: Final = 300.0
@@ -118,6 +120,7 @@ class ServiceWatch:
         self._outbox = OutboxWatch(record, clock)
         self._store = StoreWatch(record, clock)
         self.losses = LostWrites(losses_file, record)
+        self.streams = StreamListeners()
         self._sources: list[Callable[[], Iterable[Condition]]] = []
 
     def add_conditions(self, source: Callable[[], Iterable[Condition]]) -> None:
@@ -142,7 +145,9 @@ class ServiceWatch:
         text = printable(notice.text)
         if notice.kind == UNSAVED_WORK or (notice.kind == STRAY_CHANGE and not text.startswith(REFUSED_ATTEMPT)):
             self.losses.note(domain, counts=claims.counts_losses)
-        if notice.kind == STRAY_CHANGE:
+        if notice.kind == RING:
+            self.streams.ring(text)
+        elif notice.kind == STRAY_CHANGE:
             if self._is_new(notice.kind, text):
                 self._record("stray_change", domain=domain, reason=text)
         elif notice.kind == UNSAVED_WORK:
