@@ -48,6 +48,7 @@ nav:
   - Serve:
       - serve/wrap.md
       - serve/kept-servers.md
+      - serve/streams.md
       - serve/compose.md
       - serve/containers.md
       - serve/java.md
@@ -160,6 +161,7 @@ nav:
               - internals/rules/outside.md
               - internals/rules/daemons.md
               - internals/rules/kept-servers.md
+              - internals/rules/streams.md
               - internals/rules/replaceable-servers.md
               - internals/rules/versions.md
           - pbft and rebft:

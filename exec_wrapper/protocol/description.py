@@ -314,6 +314,8 @@ class Description:
     """The setup finds these."""
     keeps_server: bool = False
     """The processes that are no databases run like a daemon, and their memory is state."""
+    has_one_worker: bool = False
+    """The server takes one request at a time, so a stream would keep all other clients waiting."""
     https_address: str = ""
     """If set, it replaces `http_address` for a request whose client has used HTTPS. It speaks plain HTTP too."""
     excluded_paths: list[str] = field(default_factory=list)

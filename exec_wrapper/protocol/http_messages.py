@@ -44,7 +44,7 @@ class HttpRequest(NamedTuple):
 
     @property
     def wants_websocket(self) -> bool:
-        return b"websocket" in (header_value(self.lines[1:], b"upgrade") or b"").lower()
+        return header_value(self.lines[1:], b"upgrade") == b"websocket"
 
     @property
     def wants_events(self) -> bool:

@@ -277,6 +277,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         framings=list(service.replies.framing),
         fixed_addresses=service.fixed_addresses,
         keeps_server=service.is_kept,
+        has_one_worker=web.has_one_worker,
         has_own_network=True,
         excluded_paths=[] if service.container else _outside_of(directories, service.state_exclude),
         leaves_smtp_port=service.mail is None and bool(service.process),

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from exec_wrapper.protocol.description import Barrier, Directory, Process, Step
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
+from exec_wrapper.protocol.streams import STREAMS_MAX
 from images.containers.guest_description import application
 from images.java_agent.installation import JAVA_SESSIONS
 from images.services import htaccess, java_preset
@@ -59,6 +60,7 @@ class WebTier:
     https_address: str = ""
     checks: tuple[Step, ...] = ()
     """Steps that follow those of the description."""
+    has_one_worker: bool = False
 
 
 def setting_text(value: Setting) -> str:
@@ -109,7 +111,7 @@ user {user};
 worker_processes 1;
 pid {directory}/nginx.pid;
 error_log stderr error;
-events {{}}
+events {{ worker_connections {connections}; }}
 http {{
   include /etc/nginx/mime.types;
   default_type application/octet-stream;
@@ -144,6 +146,7 @@ http {{
   }}
 {more}}}
 """
+_STREAMING: Final = "proxy_http_version 1.1; proxy_buffering off; "
 
 
 def proxy_directives(preset: Gunicorn | Rack | Perl) -> Iterator[str]:
@@ -155,6 +158,8 @@ def proxy_directives(preset: Gunicorn | Rack | Perl) -> Iterator[str]:
     yield "proxy_set_header X-Forwarded-For $client_address;"
     yield "proxy_set_header X-Forwarded-Proto $client_scheme;"
     yield "proxy_set_header X-Forwarded-Port $client_port;"
+    yield "proxy_set_header Upgrade $http_upgrade;"
+    yield "proxy_set_header Connection $http_connection;"
     yield "proxy_redirect off;"
     yield preset.nginx
 
@@ -176,6 +181,7 @@ def nginx_configuration(service: ServiceDescription, directives: Iterable[str], 
     server = "\n".join(f"    {directive}" for directive in directives if directive)
     return _NGINX.format(
         user=SERVICE_USER,
+        connections=2 * STREAMS_MAX + 64 if service.is_kept else 512,
         body_mib=service.body_mib_max,
         directory=SOCKETS.path,
         socket=HTTP_SOCKET,
@@ -303,6 +309,7 @@ def php_tier(service: ServiceDescription, php: Php) -> WebTier:
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
         barrier=Barrier(f"unix:{BARRIER_SOCKET}", PING, accepts_when_idle=True),
+        has_one_worker=True,
         packages=("nginx-light", htaccess.PACKAGE, "php-fpm", "php-cli"),
         processes=(worker, nginx_process()),
         files={
@@ -363,7 +370,12 @@ def gunicorn_tier(service: ServiceDescription, gunicorn: Gunicorn) -> WebTier:
     """Return nginx with one synchronous gunicorn worker."""
     path = "/etc/spare/gunicorn.conf.py"
     tier = _behind_nginx(
-        service, gunicorn, "gunicorn", "gunicorn", ["/usr/bin/gunicorn", "--config", path, gunicorn.app]
+        service,
+        gunicorn,
+        "gunicorn",
+        "gunicorn",
+        ["/usr/bin/gunicorn", "--config", path, gunicorn.app],
+        has_one_worker=True,
     )
     barrier = Barrier(f"unix:{WORKER_SOCKET}", accepts_when_idle=True)
     return replace(tier, barrier=barrier, files={**tier.files, path: _GUNICORN})
@@ -409,6 +421,7 @@ def rack_tier(service: ServiceDescription, rack: Rack) -> WebTier:
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
         barrier=Barrier(f"unix:{WORKER_SOCKET}"),
+        has_one_worker=True,
         packages=("nginx-light", "unicorn"),
         processes=(worker, nginx_process()),
         files={"/etc/spare/nginx.conf": nginx_configuration(service, directives), "/etc/spare/unicorn.rb": _UNICORN},
@@ -448,7 +461,7 @@ def psgi_tier(service: ServiceDescription, perl: Perl) -> WebTier:
     path = "/etc/spare/application.psgi"
     command = ["/usr/bin/starman", "--listen", WORKER_SOCKET, "--workers=1", f"--max-requests={2**62}"]
     command += ["--disable-keepalive", "-Ilib", path]
-    tier = _behind_nginx(service, perl, "starman", "starman", command)
+    tier = _behind_nginx(service, perl, "starman", "starman", command, has_one_worker=True)
     environment = {"PLACK_ENV": "production", "SPARE_PSGI": posixpath.join(perl.directory, perl.script)}
     return replace(tier, files={**tier.files, path: _PSGI}, environment=environment)
 
@@ -463,9 +476,15 @@ def mojolicious_tier(service: ServiceDescription, perl: Perl) -> WebTier:
 
 
 def _behind_nginx(
-    service: ServiceDescription, preset: Gunicorn | Perl, name: str, package: str, command: list[str]
+    service: ServiceDescription,
+    preset: Gunicorn | Perl,
+    name: str,
+    package: str,
+    command: list[str],
+    has_one_worker: bool = False,
 ) -> WebTier:
-    directives = [*proxy_directives(preset), f"location / {{ proxy_pass http://unix:{WORKER_SOCKET}; }}"]
+    own = "" if has_one_worker or not service.is_kept else _STREAMING
+    directives = [*proxy_directives(preset), f"location / {{ {own}proxy_pass http://unix:{WORKER_SOCKET}; }}"]
     worker = Process(
         name=name,
         command=command,
@@ -477,6 +496,7 @@ def _behind_nginx(
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
         barrier=Barrier(f"unix:{WORKER_SOCKET}"),
+        has_one_worker=has_one_worker,
         packages=("nginx-light", package),
         processes=(worker, nginx_process()),
         files={"/etc/spare/nginx.conf": nginx_configuration(service, directives)},
@@ -614,6 +634,7 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
     return WebTier(
         address=f"tcp:{_ADDRESS}",
         barrier=Barrier(f"tcp:{_BARRIER_ADDRESS}", PING),
+        has_one_worker=True,
         packages=("apache2-bin", "media-types"),
         processes=(process,),
         files={"/etc/spare/apache.conf": configuration, f"{_EMPTY_ROOT}/.htaccess": ""},

@@ -243,7 +243,9 @@ class _SecondReader:
         self._has_begun = True
         try:
             self._parser.feed_data(piece)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+        except httptools.HttpParserUpgrade:
+            pass  # Only the handshake of a WebSocket still has an offer, and that has no body.
+        except httptools.HttpParserError as error:
             raise HttpRejected(400, "the request is malformed") from error
         if self._completions.count != int(is_complete):
             raise HttpRejected(400, "the end of the request is ambiguous")

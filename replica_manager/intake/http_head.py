@@ -27,6 +27,8 @@ HEADER_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):([\x20-\x7e\x80-\xff\
 A pattern that matches it separately backtracks in cubic time, and needs hours to refuse a line of 32 KiB.
 """
 _ABSOLUTE_TARGET = re.compile(rb"https?://([0-9A-Za-z.\-_:\[\]]+)([/?].*)?", re.IGNORECASE)
+_HANDSHAKE = (b"GET", b"1", 0)
+"""The method, the minor version and the body's size of a request for a WebSocket (RFC 6455 section 4.1)."""
 _NOT_ASCII = re.compile(rb"[\x80-\xff]")
 _DIGITS = re.compile(rb"[0-9]{1,15}")
 
@@ -109,9 +111,11 @@ def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits =
         raise HttpRejected(400, "Transfer-Encoding is not allowed in HTTP/1.0")
     if host:
         lines = [b"Host: " + host, *_without(lines, b"host")]
-    wants_websocket = b"upgrade" in headers and b"websocket" in b",".join(headers[b"upgrade"]).lower()
-    if b"upgrade" in headers and not wants_websocket:
+    body_bytes, wants_websocket = _body_bytes(headers), False
+    if (offers := headers.get(b"upgrade")) is not None:
+        wants_websocket = b"websocket" in b",".join(offers).lower() and (method, minor, body_bytes) == _HANDSHAKE
         lines = _without(lines, b"upgrade", b"http2-settings", b"connection")
+        lines += [b"Upgrade: websocket", b"Connection: Upgrade"] if wants_websocket else []
     if b"x-spare-stream" in headers:
         lines = _without(lines, b"x-spare-stream")
     if edit is not None:
@@ -123,7 +127,7 @@ def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits =
     # modified.
     is_last = wants_websocket or minor == b"0" or b"close" in b",".join(headers.get(b"connection", ())).lower()
     # RFC 9110 section 15.2 forbids interim replies to an HTTP/1.0 client.
-    return Head(raw, _body_bytes(headers), is_last, _expects_continue(headers) and minor == b"1", wants_websocket)
+    return Head(raw, body_bytes, is_last, _expects_continue(headers) and minor == b"1", wants_websocket)
 
 
 def _origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes]:

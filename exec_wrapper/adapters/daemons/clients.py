@@ -18,8 +18,11 @@ DOWN.header_lines.append(b"Retry-After: 1")
 LATE_REPLY = http.error_reply(
     504, "late-reply", "The service has not finished its reply in time. Its changes were kept."
 )
-NO_LISTENER = http.error_reply(
-    501, "endless-reply", "Only the cell's HTTP listeners can pass an event stream on. Its changes were kept."
+NO_STREAM = http.error_reply(
+    501,
+    "endless-reply",
+    "An event stream needs a server with several threads or an event loop, and a client that uses HTTP. "
+    "Its changes were kept.",
 )
 _FULL = f"The service already has {streams.STREAMS_MAX} connections that stay open. "
 NOT_ADMITTED = http.error_reply(503, "too-many-streams", _FULL + "Nothing was changed.")
@@ -64,7 +67,7 @@ class Clients:
             Suspended: call this again in a later run.
             RequestFailed: a step of the server has failed.
         """
-        server, tag = run.server, streams.tag_in(request.lines)
+        server, tag = run.server, None if self._description.has_one_worker else streams.tag_in(request.lines)
         has_room = tag is not None and self.streams.admits(tag) and run.leases.has_room(tag.listener)
         run.steps.allow(self._description.request_timeout_ms)
         if self.present is None:
@@ -93,7 +96,7 @@ class Clients:
             if connection.is_over:
                 return None if connection.has_switched else connection.reply()
             if connection.is_event_stream and not may_leave:
-                return NO_LISTENER
+                return NO_STREAM
             if not is_idle or has_moved or connection.send_piece() or self.streams.pump():
                 continue
             if may_leave and _must_leave(connection, run.server, steps.due_us > patience_us):

@@ -73,10 +73,17 @@ def test_requests_that_two_parsers_could_read_differently_are_refused(bad: bytes
 
 
 @pytest.mark.parametrize("offer", [b"websocket", b"h2c, WebSocket"])
-def test_a_websocket_handshake_is_told_the_limit(offer: bytes) -> None:
-    with pytest.raises(HttpRejected, match=r"SPARE .* cannot serve a WebSocket") as rejected:
-        frame(GET.replace(b"Host", b"Connection: Upgrade\r\nUpgrade: %b\r\nHost" % offer))
-    assert rejected.value.status == 501
+def test_a_handshake_offers_only_a_websocket_and_is_the_last_request(offer: bytes) -> None:
+    framer = HttpFramer(10_000)
+    (request,) = framer.feed(GET.replace(b"Host", b"Connection: Upgrade\r\nUpgrade: %b\r\nHost" % offer) + GET)
+    assert request.raw.endswith(b"\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n")
+    assert (b"h2c" in request.raw, request.wants_websocket, request.is_last) == (False, True, True)
+    assert framer.take_rest() == GET
+
+
+def test_a_client_cannot_tag_its_request() -> None:
+    (request,) = HttpFramer(10_000).feed(GET.replace(b"Host", b"X-Spare-Stream: a b\r\nHost"))
+    assert request.raw == GET
 
 
 @pytest.mark.parametrize(("connection", "is_last"), [(b"Upgrade, HTTP2-Settings", False), (b"upgrade, close", True)])

@@ -2,10 +2,13 @@
 
 import ast
 import sys
+from collections import defaultdict
 from dataclasses import replace
 
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.streams import DATA, Event, Tag, Visit
 from replica_manager.proxy.gateway import core
 from tests.exec_wrapper.adapters.daemons.conftest import HERE, DaemonCell, reply_to
 from tests.exec_wrapper.adapters.outside.replicas import HOST, body
@@ -39,3 +42,51 @@ def through_gateway(cell: DaemonCell, *expressions: str) -> list:
     replies: list[core.Reply] = sorted(cell.replies)
     cell.replies.clear()
     return [ast.literal_eval(body(one.reply)) for one in replies]
+
+
+STREAM_SITE = r"""
+peers, gone, bell = [], [], threading.Event()
+def stay(self, head, on_input=lambda data: say(data)):
+    self.wfile.write(head + b'\r\n\r\n')
+    peers.append(self.wfile)
+    while data := self.rfile.read1():
+        on_input(data)
+    peers.remove(self.wfile), gone.append(1)
+def say(data):
+    for peer in peers: peer.write(data)
+def ws(self, **options):
+    stay(self, b'HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade', **options)
+def events(self):
+    stay(self, b'HTTP/1.1 200 OK\r\nContent-Type: text/event-stream')
+"""
+UPGRADE = b"Upgrade: websocket\r\nHost:"
+
+
+class Listener:
+    def __init__(self, cell: DaemonCell, name: str = "a") -> None:
+        self._cell, self.name, self._count = cell, name * 16, 0
+        self.output, self.ends = defaultdict(bytes), {}
+
+    def ask(self, expression: str) -> tuple[str, bytes]:
+        self._count += 1
+        name, request = f"{self._count:016}", post(expression)
+        request = request.replace(b"Host:", UPGRADE) if expression.startswith("ws") else request
+        return name, reply_to(self._cell, streams.tagged(request, Tag(self.name, name)))
+
+    def open(self, expression: str) -> str:
+        name, reply = self.ask(expression)
+        self.token = streams.token_in(reply)
+        assert self.token, reply
+        return name
+
+    def visit(self, *events: Event, starts_over: bool = False) -> streams.Visited:
+        visit = Visit(self.name, b"".join(one.encode() for one in events), starts_over)
+        visited = streams.decode_visited(reply_to(self._cell, visit.encode()))
+        for kind, name, data in streams.events_in(visited.events):
+            assert name not in self.ends
+            self.output[name] += data
+            self.ends |= {} if kind == DATA else {name: kind}
+        return visited
+
+    def body(self, name: str) -> bytes:
+        return self.output[name].partition(b"\r\n\r\n")[2]

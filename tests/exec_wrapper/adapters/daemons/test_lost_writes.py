@@ -6,8 +6,9 @@ import tempfile
 import pytest
 
 from exec_wrapper.protocol.operator_requests import ACKNOWLEDGE, LOSSES, RESTART, RUN, OperatorRequest
+from exec_wrapper.protocol.streams import CUT, DATA, Event
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
-from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post
+from tests.exec_wrapper.adapters.daemons.kept_cell import STREAM_SITE, Listener, ask, begin, post
 
 pytestmark = pytest.mark.slow
 
@@ -75,3 +76,13 @@ def test_a_link_into_a_store_leaves_an_older_file_as_it_was(cell: DaemonCell) ->
     link = "os.link(OLD, DATA / 'a') or (DATA / 'a').unlink()"
     before = ask(cell, "OLD.stat().st_ino")
     assert (ask(cell, link), ask(cell, "OLD.stat().st_ino")) == (None, before)
+
+
+def test_no_message_acknowledges_a_write_that_was_lost(cell: DaemonCell, outside: str) -> None:
+    begin(cell, codes=[STREAM_SITE])
+    listener = Listener(cell)
+    socket = listener.open(f"ws(self, on_input=lambda data: Path('{outside}', 'a').write_bytes(data) and say(b'ok'))")
+    later = listener.open("bell.wait()")
+    listener.visit()
+    listener.visit(Event(DATA, socket, b"save"))
+    assert (listener.body(socket), listener.ends) == (b"", {socket: CUT, later: CUT})
