@@ -48,7 +48,6 @@ nav:
   - Serve:
       - serve/wrap.md
       - serve/kept-servers.md
-      - serve/streams.md
       - serve/compose.md
       - serve/containers.md
       - serve/java.md
@@ -100,6 +99,7 @@ nav:
           - reference/java.md
           - reference/go.md
           - reference/environment.md
+          - reference/streams.md
           - reference/state-directories.md
           - reference/databases.md
           - reference/redis.md

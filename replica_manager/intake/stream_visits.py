@@ -201,7 +201,7 @@ class StreamVisits:
         self._port.submit(self, Submission(client, self._number, self._visit.encode()))
 
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
-        """Hand out the result of the visit. After an unknown one, no stream goes on (I3)."""
+        """Hand out the result of the visit. After an unknown one, no stream goes on (H4)."""
         visited = streams.decode_visited(reply) if outcome is Outcome.ANSWERED else None
         if outcome is Outcome.UNKNOWN_CLIENT:
             self._client = None

@@ -69,9 +69,9 @@ class Link:
 
     def check(self) -> None:
         got, arrived = self.client_got.partition(b"\r\n\r\n")[2], self.server_got.partition(b"\r\n\r\n")[2]
-        assert self.server_sent.startswith(got), "I3: the client has got wrong output"
-        assert self.client_sent.startswith(arrived), "I3: the server has got wrong input"
-        assert self.is_open == (self.server is not None), "I4: only one side has closed"
+        assert self.server_sent.startswith(got), "H4: the client has got wrong output"
+        assert self.client_sent.startswith(arrived), "H4: the server has got wrong input"
+        assert self.is_open == (self.server is not None), "H5: only one side has closed"
         assert got == self.server_sent or not (self.is_open or self.is_complete), "output is missing"
         assert arrived == self.client_sent or not self.is_open, "input is missing"
 

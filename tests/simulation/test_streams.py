@@ -36,5 +36,5 @@ def test_each_side_gets_a_prefix_and_an_open_stream_lacks_nothing(seeds: range) 
 )
 def test_it_fails_without_a_rule(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, replacement) -> None:
     monkeypatch.setattr(owner, name, replacement)
-    with pytest.raises(AssertionError, match=r"I3|I4|missing"):
+    with pytest.raises(AssertionError, match=r"H4|H5|missing"):
         simulate(range(200))

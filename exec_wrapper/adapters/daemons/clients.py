@@ -1,4 +1,4 @@
-"""Passes a request to a kept server, and decides whether its client waits in this run or gets a stream (I2)."""
+"""Passes a request to a kept server, and decides whether its client waits in this run or gets a stream (H3)."""
 
 from contextlib import suppress
 from typing import NamedTuple
@@ -112,7 +112,7 @@ class Clients:
         return ending
 
     def stop_server(self, steps: Steps, ending: Ending) -> Ending:
-        """Let its next timers fire, close the streams, for which it might wait, and send its stop signal (I5)."""
+        """Let its next timers fire, close the streams, for which it might wait, and send its stop signal (H6)."""
         ending = self.settle(steps, steps.drain(ending))
         self.streams.hang_up()
         return steps.stop(ending)

@@ -78,13 +78,13 @@ class Leases:
             self.by_listener[listener] = lease._replace(seen_us=now_us)
 
     def expire(self) -> None:
-        """End the leases of silent listeners (I4)."""
+        """End the leases of silent listeners (H5)."""
         for lease in list(self.by_listener.values()):
             if abs(self._context.timestamp_us - lease.seen_us) > _LEASE_US:
                 self.end(lease.listener)
 
     def end(self, listener: str) -> None:
-        """Delete a lease with all its output, so that no stream goes on after a gap (I3)."""
+        """Delete a lease with all its output, so that no stream goes on after a gap (H4)."""
         lease = self.by_listener.pop(listener, None)
         for number in range(lease.first, lease.end) if lease else ():
             self._records.delete(_key(listener, number))

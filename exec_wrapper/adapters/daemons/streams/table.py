@@ -38,7 +38,7 @@ class StreamTable:
         self._held: dict[Stream, int] = {}
         self._held_bytes = 0
         self.has_changed = False
-        """Whether this run has changed a stream, so that it needs an update (I1)."""
+        """Whether this run has changed a stream, so that it needs an update (H2)."""
 
     def __bool__(self) -> bool:
         """Whether it has any stream."""
@@ -67,14 +67,14 @@ class StreamTable:
         self._touch(stream)
 
     def drop_orphans(self, leases: Leases) -> None:
-        """Close the streams whose leases have ended (I4)."""
+        """Close the streams whose leases have ended (H5)."""
         for listener in [one for one, token in self._tokens.items() if leases.token(one) != token]:
             del self._tokens[listener]
             for stream in [one for one in self._streams.values() if one.tag.listener == listener]:
                 self._remove(stream)
 
     def hang_up(self) -> None:
-        """Close all connections. The clients still get what the server has sent (I5)."""
+        """Close all connections. The clients still get what the server has sent (H6)."""
         for stream in _in_order(self._open.values()):
             self._disconnect(stream)
 

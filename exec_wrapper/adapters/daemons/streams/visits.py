@@ -24,7 +24,7 @@ def begin(visit: Visit, leases: Leases) -> None:
 def answer(
     visit: Visit, leases: Leases, context: RequestContext, bytes_max: int, has_taken_input: bool
 ) -> http.HttpReply:
-    """Hand out the listener's output. No visit gets it again (I3)."""
+    """Hand out the listener's output. No visit gets it again (H4)."""
     events, lease = leases.take(visit.listener, bytes_max), leases.by_listener.get(visit.listener)
     has_more = lease is not None and lease.waiting_bytes > 0
     return Visited(leases.token(visit.listener), context.sequence, has_taken_input, has_more, events).reply()

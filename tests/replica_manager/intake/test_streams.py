@@ -1,0 +1,129 @@
+"""Clients on real sockets get a stream's bytes, and notice every end that is not the server's."""
+
+import asyncio
+import itertools
+import random
+
+import pytest
+from websockets.frames import Close, CloseCode, Frame, Opcode
+
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import streams
+from exec_wrapper.protocol.streams import CUT, DATA, END, Event
+from replica_manager.intake.http_listener import LINGER_MS_MAX, HttpListener
+from replica_manager.intake.stream_visits import StreamVisits
+from replica_manager.intake.streamed_reply import StreamedReply
+from replica_manager.protocol.requests import Outcome, Submission
+from tests.replica_manager.intake.http_requests import GET
+from tests.replica_manager.intake.served_port import REQUEST_BYTES_MAX, Served, serve
+from tests.waiting import eventually
+
+HANDSHAKE = b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
+SWITCH = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
+WHOLE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+FAREWELL = Frame(Opcode.CLOSE, Close(CloseCode.SERVICE_RESTART, "").serialize()).serialize(mask=False)
+
+
+class Server:
+    """Makes a stream of each request."""
+
+    def __init__(self, served: Served) -> None:
+        self.names, self.received, self.gone, self._output = [], b"", [], b""
+        served.port.answer = self._answer
+        self._visits = StreamVisits(served.port, REQUEST_BYTES_MAX, asyncio.get_running_loop().call_later)
+        self._visits.on_news(True, "")
+        served.listener.visits = self._visits
+
+    def _answer(self, submission: Submission) -> tuple[Outcome, bytes]:
+        if visit := streams.decode_visit(submission.payload):
+            assert len(submission.payload) <= REQUEST_BYTES_MAX
+            self.received += b"".join(one.data for one in streams.events_in(visit.events))
+            self.gone += [one.stream for one in streams.events_in(visit.events) if one.kind == END]
+            reply, self._output = streams.Visited("token", 1, True, False, self._output).reply(), b""
+        else:
+            self.names.append(streams.tag_in(http.parse_request(submission.payload).lines).stream)
+            reply = streams.opened_reply("token")
+        return Outcome.ANSWERED, http.canonical_reply(reply, b"GET", 0, 1 << 20)
+
+    async def say(self, number: int, data: bytes, *kinds: int) -> None:
+        await eventually(lambda: len(self.names) > number)
+        self._output += Event(DATA, self.names[number], data).encode()
+        self._output += b"".join(Event(kind, self.names[number]).encode() for kind in kinds)
+        self._visits.on_news(True, streams.Ring(self._visits.listener, 1, 0).encode())
+
+
+def test_without_a_kept_server_a_handshake_is_told_the_key() -> None:
+    async def scenario(served: Served) -> None:
+        client = await served.connect()
+        client.send(HANDSHAKE)
+        status, _, body = await client.reply()
+        assert (status, b'server = "kept"' in body, served.port.submissions) == (501, True, [])
+
+    serve(HttpListener, scenario)
+
+
+def test_a_websocket_carries_early_and_long_input_and_ends_after_it() -> None:
+    async def scenario(served: Served) -> None:
+        server, client, data = Server(served), await served.connect(), random.Random(0).randbytes(300_000)
+        client.send(HANDSHAKE + b"early")
+        await server.say(0, SWITCH[:20])
+        await server.say(0, SWITCH[20:])
+        assert await client.receive(len(SWITCH)) == SWITCH
+        client.send(data)
+        client.writer.write_eof()
+        await eventually(lambda: server.gone)
+        assert (server.received, server.gone) == (b"early" + data, server.names)
+
+    serve(HttpListener, scenario)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_websocket_that_is_cut_gets_a_closing_frame(is_stopping: bool) -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        client.send(HANDSHAKE)
+        await server.say(0, SWITCH)
+        await client.receive(len(SWITCH))
+        served.listener.finish() if is_stopping else await server.say(0, b"", CUT)
+        assert await client.rest() == FAREWELL
+
+    serve(HttpListener, scenario)
+
+
+def test_the_connection_goes_on_after_a_late_reply_or_none_but_not_after_a_part() -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        client.send(GET * 4)
+        await server.say(0, WHOLE, END)
+        await server.say(1, b"", CUT)
+        await server.say(2, WHOLE[:-1], CUT)
+        assert [(await client.reply())[0] for _ in range(2)] == [200, 502]
+        assert (await client.rest(), len(server.names)) == (WHOLE[:-1], 3)
+
+    serve(HttpListener, scenario)
+
+
+def test_the_server_learns_that_the_client_of_a_long_poll_has_gone() -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        client.send(GET)
+        await server.say(0, b"")
+        await client.close()
+        await eventually(lambda: served.sweep_after(LINGER_MS_MAX + 1) or server.gone)
+
+    serve(HttpListener, scenario)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_closing_frame_is_sent_only_between_frames_and_never_twice(seed: int) -> None:
+    chance = random.Random(seed)
+    sizes = chance.choices([0, 1, 125, 126, 65535, 65536], k=8)
+    frames = [Frame(Opcode.BINARY, chance.randbytes(size)).serialize(mask=False) for size in sizes]
+    reply = StreamedReply()
+    for part in [SWITCH, *frames]:
+        cuts = sorted({0, 1, min(3, len(part)), chance.randrange(len(part)), len(part)})
+        for start, end in itertools.pairwise(cuts):
+            reply.feed(part[start:end])
+            assert reply.farewell() == (FAREWELL if end == len(part) else b"")
+    reply.feed(FAREWELL)
+    assert reply.farewell() == b""
