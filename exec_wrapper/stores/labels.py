@@ -55,6 +55,9 @@ def describe_redis(records: Iterable[bytes]) -> Iterator[tuple[str, bytes]]:
 
 def _describe_redis(record: bytes) -> tuple[str, bytes]:
     database, name, *arguments = unpack_fields(record)
+    if not database.isdigit():  # See redis/channels.py.
+        label = "messages" if name == b"NUMBER" else "channel " + text(arguments.pop(0)[:60])
+        return label, b" ".join([name, *arguments])
     at = 1 if name == b"BITOP" else 0
     key = ", key " + text(arguments.pop(at)[:60]) if arguments and not name.startswith((b"FLUSH", b"SWAP")) else ""
     return f"database {text(database)}{key}", b" ".join([name, *arguments])

@@ -65,7 +65,7 @@ class KeptDaemon:
         self._databases = [store for store in stores if isinstance(store, SessionStore)]
         self._redis = next((store for store in stores if isinstance(store, RedisStore)), None)
         if self._redis:
-            self._redis.forget_scripts(number)
+            self._redis.begin_life(number)
         root = upkeep.description.container.root if upkeep.description.container else ""
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
@@ -242,9 +242,11 @@ class KeptDaemon:
 
     @contextmanager
     def keeping_sessions(self) -> Iterator[None]:
-        """Mark the connections that are opened during the block as the daemon's, so a failed request spares them."""
+        """Enclose a run. The connections that are opened in it are the daemon's, so a failed request spares them."""
         earlier = [store.sessions() for store in self._databases]
         yield
+        if self._redis:
+            self._redis.end_run(self._number)
         for database, own, before in zip(self._databases, self._sessions, earlier, strict=True):
             others, present = set(database.kept_sessions) - own, database.sessions()
             own.intersection_update(present)

@@ -115,6 +115,7 @@ class Service:
         patterns = [pattern.removeprefix(root) for pattern in shim_patterns(self._stores)]
         first_shim = first.shim if first else None
         self.shim: Shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns, first_shim)
+        self.shim.keep_server(description.keeps_server)
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
         self.shim.fixes_addresses = description.fixed_addresses

@@ -47,6 +47,7 @@ class Keeper:
             is_signed,
             waiting_jobs,
             description.read_prefixes,
+            description.keeps_server,
         )
         self.result_bytes_max = 2**31
         self._notify = notify

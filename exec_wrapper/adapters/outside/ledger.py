@@ -44,6 +44,7 @@ RECLAIM_US = 5_000_000
 """How long after its timeout another gateway may claim a lookup."""
 KEPT_US, KEPT_MAX, KEPT_REPLY_BYTES_MAX = 60_000_000, 256, 128 * 1024
 """For how long, and for how many requests, the ledger remembers the end, and up to which size the reply."""
+_LAST_COMMAND = "command"
 _HOLD = "hold"
 """The id of the request that has the hold."""
 _NO_GATEWAY = "no-gateway"
@@ -141,9 +142,10 @@ class Ledger:
         is_signed: Callable[[bytes, bytes], bool],
         waiting_jobs: Callable[[int], Mapping[str, str]],
         read_prefixes: Sequence[str] = (),
+        keeps_server: bool = False,
     ) -> None:
         """`is_signed` takes data and a signature. `waiting_jobs` takes a time and returns a job's token by worker."""
-        self._stored = stored
+        self._stored, self._keeps_server = stored, keeps_server
         self._rules = rules
         self._safe_starts = (*losses.SAFE_METHODS, *(prefix.encode() for prefix in read_prefixes))
         self._grace_us = request_timeout_ms * 1000 + STALL_US
@@ -190,13 +192,16 @@ class Ledger:
         assert execution.stopped_at is None, "an execution that has stopped at a call must be parked"
         if execution.is_tentative and (has_changes or execution.deferred):
             return self._turn(execution.ordered).busy() if self.is_held else Verdict(losses.REFUSED, {})
+        # It may have left a message for a kept server. Only an update makes that run, or lets a void request be undone.
+        mark: Writes = {_LAST_COMMAND: new_id(execution.ordered, 0).encode()} if self._keeps_server else {}
         if not (execution.deferred or execution.resume or execution.request.job):
-            return Verdict(reply, {}, True)
+            return Verdict(reply, mark, True)
         if execution.has_missed_effect:
             return self.fail(execution, NOT_EXECUTED)
         turn = self._turn(execution.ordered)
         turn.queue(execution.deferred)
-        return turn.verdict(turn.end(execution, reply))._replace(keeps_changes=True)
+        verdict = turn.verdict(turn.end(execution, reply))
+        return verdict._replace(writes=verdict.writes | mark, keeps_changes=True)
 
     def park(self, execution: Execution, changes: bytes) -> Verdict:
         """The service was stopped at a call. `changes` is what it had changed, which matters if `needs_prefix`."""

@@ -25,6 +25,7 @@ _WATCHERS = {
     "celery.events.dispatcher": ("_spare_celery", "send_no_events"),
     "celery.worker.consumer": ("_spare_celery", "work_alone"),
     "concurrent.futures.interpreter": ("_spare_interpreters", "seed_jobs"),
+    "kombu.transport.redis": ("_spare_celery", "require_listener"),
     "trio._core._run": ("_spare_trio", "fix_order"),
 }
 """The function that gets each of these modules once it is loaded."""

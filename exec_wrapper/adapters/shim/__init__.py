@@ -173,6 +173,7 @@ class _Page(ctypes.Structure):
         ("was_refused", c_uint32),
         ("lane", c_uint32),
         ("access", c_uint8),
+        ("keeps_server", c_uint8),
         ("adapter_pid", c_int32),
         ("database_messages", c_uint32),
         ("redis_messages", c_uint32),
@@ -400,6 +401,10 @@ class Shim:
     def advance_run_time(self, timestamp_us: int) -> None:
         """Like `set_run_time`, unless that time is later already."""
         self._page.run_time_us = max(self._page.run_time_us, timestamp_us)
+
+    def keep_server(self, is_kept: bool) -> None:
+        """Say whether the server is kept, so that any other process is a command or a job."""
+        self._page.keeps_server = is_kept
 
     def name_daemon(self, number: int, holds_pops: bool = False) -> None:
         """Say which daemon runs in the open request, counted from 1, and whether Redis is to give it no further job."""
@@ -676,6 +681,11 @@ class LanePage:
     def holds_pops(self) -> bool:
         """Whether that daemon is to take no further job."""
         return bool(self._page.holds_pops)
+
+    @property
+    def keeps_server(self) -> bool:
+        """See `Shim.keep_server`."""
+        return bool(self._page.keeps_server)
 
     def draw(self) -> bytes:
         """Return the next random bytes of the latest request."""

@@ -10,6 +10,7 @@ works, and its exit is handled like that of a server.
 An update is a list of commands: those that the server has written to its append-only file. There, expiry times are
 absolute, scripts are replaced by their effects, and the removal of an expired key is a `DEL`. A snapshot and undo data
 are lists of commands too. Each command is a *record*: its database and its arguments, as fields.
+Subscriptions and messages have records of their own; see `channels`.
 
 Replicas must also agree on the keys that have expired but still exist. The server therefore never removes one by
 itself, and a read only hides it. Its clock is a file, which the shim reads. The relay sets it to the request's time for

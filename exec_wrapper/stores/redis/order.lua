@@ -119,6 +119,12 @@ local redis = (function(real)
   end
   ordered.SORT_RO = ordered.SORT
 
+  function ordered.PUBSUB(name, ...)
+    local items = call(name, ...)
+    if string.find(string.upper((...)), 'CHANNELS$') then table.sort(items) end
+    return items
+  end
+
   local function refuse(name) fail(string.format('$MESSAGE', name)) end
   local function find(name) return ordered[name] or (string.find(' $REFUSED ', ' ' .. name .. ' ', 1, true) and refuse) end
 

@@ -12,6 +12,8 @@ from exec_wrapper.stores.store import StoreError
 Command = Sequence[bytes]
 OK = b"+OK\r\n"
 COMMAND_BYTES_MAX = 64 << 20
+UNREAD_BYTES_MAX = 256 << 20
+"""A connection with more replies or messages that the service has not read is closed."""
 _LINE_BYTES_MAX = 64 << 10
 
 
@@ -40,6 +42,11 @@ def encode(value: Any, protocol: int = 2) -> bytes:
         head = b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value)
         value = [item for pair in value.items() for item in pair]
     return head + b"".join([encode(item, protocol) for item in value])
+
+
+def encode_push(items: Sequence[Any], protocol: int) -> bytes:
+    """Encode a message for a subscriber. Only version 3 tells it from a reply."""
+    return (b"*" if protocol == 2 else b">") + encode(items, protocol)[1:]
 
 
 def parse_command(data: bytearray, start: int) -> tuple[list[bytes], int] | None:

@@ -13,12 +13,11 @@ from typing import Any, BinaryIO, NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields
 from exec_wrapper.stores.redis import hashes
+from exec_wrapper.stores.redis.channels import Channels
 from exec_wrapper.stores.redis.protocol import Command, CommandFailed, Connection, parse_command
-from exec_wrapper.stores.redis.server import CLOCK_FILE, EARLIEST_US, LOG_DIRECTORY, SERVER_SOCKET
+from exec_wrapper.stores.redis.server import CLOCK_FILE, COMMAND_TIMEOUT_S, EARLIEST_US, LOG_DIRECTORY, SERVER_SOCKET
 from exec_wrapper.stores.store import Change, StoreError
 
-COMMAND_TIMEOUT_S = 30.0
-"""Only a script runs this long. The relay then exits, and the adapter rebuilds the store."""
 COPY_BYTES_MAX = 1 << 20
 """A larger key is not copied for undo."""
 UNDO_BYTES_MAX = 16 << 20
@@ -66,6 +65,7 @@ class Recorder:
     def __init__(self, socket_directory: Path, data_directory: Path) -> None:
         """Wait until the server has loaded its files."""
         self.socket_path = str(socket_directory / SERVER_SOCKET)
+        self.channels = Channels(self.socket_path)
         with (socket_directory / CLOCK_FILE).open("r+b") as file:
             self._clock_us = ctypes.c_int64.from_buffer(mmap.mmap(file.fileno(), 8))
         self._server = Connection(self.socket_path, COMMAND_TIMEOUT_S)
@@ -166,7 +166,10 @@ class Recorder:
         if self._has_written:
             self._require_complete_log()
             self._record_log(set(), is_late=True)
-        change = Change(pack_fields(self._update), None if self._undo is None else b"".join(reversed(self._undo)))
+        update, undo = self.channels.take_change()
+        change = Change(
+            pack_fields(self._update) + update, None if self._undo is None else b"".join(reversed(self._undo)) + undo
+        )
         self._update, self._undo, self._undo_bytes, self._copied, self._has_written = [], [], 0, set(), False
         return change
 

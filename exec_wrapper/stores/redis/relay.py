@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.shim import LANES_MAX, NO_DATABASE, READ_WRITE, LanePage
-from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, encode, parse_command
+from exec_wrapper.stores.redis.protocol import OK, UNREAD_BYTES_MAX, Command, CommandFailed, encode, parse_command
 from exec_wrapper.stores.redis.recorder import Recorder
 from exec_wrapper.stores.redis.server import CONTROL_SOCKET, PORT
 from exec_wrapper.stores.redis.session import ScriptCaches, Session
@@ -22,13 +22,14 @@ from exec_wrapper.stores.sql_servers import PASSWORD_VARIABLE
 from exec_wrapper.stores.store import StoreError
 
 CONNECTIONS_MAX = 256
-UNREAD_BYTES_MAX = 256 << 20
-"""A connection with more replies that the service has not read is closed."""
+_BATCH_BYTES = 16 << 10
+"""Of messages. So many reach a daemon in one piece, so what it finds in one read is the same on all replicas."""
 _DRAIN_ROUNDS_MAX = 1000
 """A timer of the service may never stop sending."""
 _RECEIVE_BYTES = 1 << 18
 _NOTHING = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The replies of a blocking command that has found no data."""
+_MOVES = (b"BLMOVE", b"BRPOPLPUSH")
 _HTTP_WORDS = (b"POST", b"HOST:")
 """As Redis does, the relay closes a connection that speaks HTTP, since a user may have chosen the URL and the body."""
 
@@ -39,6 +40,7 @@ class _OwnRequest(NamedTuple):
     time_us: int
     access: int = READ_WRITE
     daemon: int = 0
+    keeps_server: bool = False
 
     def draw(self) -> bytes:
         return hashlib.sha256(b"%d" % self.time_us).digest()
@@ -60,9 +62,13 @@ class _Peer:
         """That command, as `Session.fixed` has returned it."""
         self.received, self.unsent = bytearray(), bytearray()
 
+    def is_running(self) -> bool:
+        """Return whether it belongs to the daemon that runs, or to no daemon while none does."""
+        return self.page is not None and self.daemon == self.page.daemon
+
     def may_pop(self) -> bool:
-        """Return whether its daemon is the one that runs, and may take data."""
-        return self.page is not None and self.daemon == self.page.daemon and not self.page.holds_pops
+        """Return whether it is running, and may take data."""
+        return self.is_running() and not (self.page and self.page.holds_pops)
 
     def has_open_transaction(self) -> bool:
         """For a daemon, a `WATCH` counts as a transaction too."""
@@ -81,6 +87,8 @@ class Relay:
         self._scripts: ScriptCaches = {}
         self._pages: dict[int, LanePage] = {}
         self._peers: list[_Peer] = []
+        self._blocked: list[_Peer] = []
+        """Those that wait for data, in the order in which they began to."""
         self._selector = selectors.DefaultSelector()
         for listener in (
             socket.create_server((host, PORT), backlog=CONNECTIONS_MAX),
@@ -115,6 +123,8 @@ class Relay:
             self._send(ready)
             if not is_open:
                 self._close(ready)
+            if not ready.daemon and self._recorder.channels.has_subscribers:  # Nobody asks to wake these.
+                self._deliver([peer for peer in self._peers if not peer.daemon], UNREAD_BYTES_MAX)
 
     def _accept(self, connection: socket.socket, address: Any) -> None:
         connection.setblocking(False)
@@ -127,7 +137,7 @@ class Relay:
                 with connection, suppress(OSError):
                     connection.send(b"-ERR max number of clients reached\r\n")
                 return
-            session = Session(self._recorder, self._scripts, page, password=self._password)
+            session = Session(self._recorder, self._scripts, page, 0, self._password, connection.fileno())
         self._peers.append(_Peer(connection, page, session))
         self._selector.register(connection, selectors.EVENT_READ, self._peers[-1])
 
@@ -166,6 +176,10 @@ class Relay:
             command, end = parsed
             if command and command[0].upper() in _HTTP_WORDS:
                 return False
+            if peer.session and peer.is_running():  # A reply must not overtake a message.
+                peer.unsent += peer.session.take_messages(UNREAD_BYTES_MAX)
+                if peer.session.subscriber.has_overflowed:
+                    return False
             reply = self._reply(peer, command) if command else b""
             if reply is None:
                 return True
@@ -188,22 +202,44 @@ class Relay:
             peer.blocked = session.fixed(command)
         reply = None if page.holds_pops else session.answer(peer.blocked)
         is_blocked = reply is None or (reply in _NOTHING and not 0 < until_us <= page.time_us)
+        if is_blocked and peer.blocked_until_us is None:
+            self._blocked.append(peer)
+        elif not is_blocked and peer.blocked_until_us is not None:
+            self._blocked.remove(peer)
         peer.blocked_until_us = until_us if is_blocked else None
         return None if is_blocked else reply
 
     def _wake(self) -> list[int]:
         """See `RedisStore.wake`."""
-        count, due = 0, []
-        for peer in [peer for peer in self._peers if peer.may_pop()]:
-            if peer.blocked_until_us is not None:
-                size = len(peer.received)
+        count, waiting = 0, self._blocked[::-1]
+        while waiting:
+            if (peer := waiting.pop()).may_pop():
+                size, moves = len(peer.received), peer.blocked[0].upper() in _MOVES
                 is_open = self._answer(peer)
-                count += len(peer.received) != size
-                due += [peer.blocked_until_us] if peer.blocked_until_us else []
                 self._send(peer)
                 if not is_open:
                     self._close(peer)
+                count += (is_served := len(peer.received) != size)
+                if is_served and moves:  # An earlier one may wait for the list that this has filled.
+                    waiting = self._blocked[::-1]
+        count += self._deliver(self._peers[:], _BATCH_BYTES)
+        due = [peer.blocked_until_us for peer in self._blocked if peer.blocked_until_us and peer.may_pop()]
         return [count, min(due, default=0)]
+
+    def _deliver(self, peers: list[_Peer], enough_bytes: int) -> int:
+        """Send messages to those that are running and have taken all earlier ones. Return how many got any."""
+        count = 0
+        for peer in peers:
+            if peer.session is None or not peer.session.subscriber.topics or not peer.is_running():
+                continue
+            if peer.session.subscriber.has_overflowed:
+                self._close(peer)
+                count += 1
+            elif not peer.unsent and (messages := peer.session.take_messages(enough_bytes)):
+                peer.unsent += messages
+                self._send(peer)
+                count += 1
+        return count
 
     def _send(self, peer: _Peer) -> None:
         """Send without blocking, because a client may send a whole pipeline before it reads."""
@@ -220,6 +256,9 @@ class Relay:
     def _close(self, peer: _Peer) -> None:
         if peer.session is not None:
             peer.session.unwatch()
+            self._recorder.channels.close(peer.session.subscriber)
+        if peer.blocked_until_us is not None:
+            self._blocked.remove(peer)
         self._peers.remove(peer)
         self._selector.unregister(peer.socket)
         peer.socket.close()
@@ -227,7 +266,7 @@ class Relay:
     def _control(self, store: _Peer, command: Command) -> bytes:
         """Answer a command of `RedisStore`."""
         self._drain()
-        name = command[0]
+        name, channels = command[0], self._recorder.channels
         if name == b"CALL":
             time_us, database = map(int, command[1:3])
             return Session(self._recorder, self._scripts, _OwnRequest(time_us), database).answer(command[3:])
@@ -239,10 +278,21 @@ class Relay:
             return encode(self._wake())
         if name == b"OPEN":
             return encode(sum(peer.has_open_transaction() for peer in self._peers))
+        if name == b"CHANNELS":
+            return encode(channels.records())
         if name == b"FLUSH":
             self._recorder.flush()
-        elif name == b"FORGET":
+        elif name == b"BEGIN":
             self._scripts.pop(int(command[1]), None)
+            channels.begin_life(int(command[1]))
+        elif name == b"END":
+            channels.end_run(int(command[1]))
+        elif name == b"APPLY":
+            channels.apply(command[1:])
+        elif name == b"CLEAR":
+            channels.clear()
+        elif name == b"LOADED":
+            channels.drop_undone()
         elif name == b"DISCONNECT":
             for peer in [peer for peer in self._peers if peer.session and b"%d" % peer.socket.fileno() not in command]:
                 self._close(peer)

@@ -15,6 +15,8 @@ SERVER_SOCKET, CONTROL_SOCKET, CLOCK_FILE = "server.sock", "control.sock", "cloc
 """In the socket directory, which the service cannot enter."""
 DUMP_FILE, LOG_DIRECTORY = "dump.rdb", "appendonlydir"
 """In the data directory."""
+COMMAND_TIMEOUT_S = 30.0
+"""Only a script runs this long. The relay then exits, and the adapter rebuilds the store."""
 EARLIEST_US = -1000
 """At this time, no key has expired. With 1 ms, one could have, and with 0, the server aborts in a long operation."""
 EXPIRE = "SPARE.EXPIRE"
@@ -34,6 +36,8 @@ _SETTINGS = {
     "stream-node-max-entries": "1",
     "hash-max-listpack-entries": str(hashes.FIELDS_MAX),
     "hash-max-listpack-value": str(hashes.BYTES_MAX),
+    # The relay subscribes, and reads only after each command.
+    "client-output-buffer-limit": "pubsub 0 0 0",
     "hz": "1",
     # That thread computes its deadlines from the server's clock, so it would spin, and the server would never be idle.
     "jemalloc-bg-thread": "no",

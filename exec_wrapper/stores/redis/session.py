@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from exec_wrapper.adapters.shim import READ_WRITE
-from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, Connection, encode
-from exec_wrapper.stores.redis.recorder import COMMAND_TIMEOUT_S, Recorder
-from exec_wrapper.stores.redis.server import DATABASES, EXPIRE
+from exec_wrapper.stores.redis.channels import SHARD, Subscriber, Topic
+from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, Connection, encode, encode_push
+from exec_wrapper.stores.redis.recorder import SCRIPT_COMMANDS, Recorder
+from exec_wrapper.stores.redis.server import COMMAND_TIMEOUT_S, DATABASES, EXPIRE
 
 SCRIPTS_MAX = 1000
 """Beyond this number, the script that was used least recently is forgotten."""
@@ -33,20 +34,28 @@ _REFUSED = (
     # The log does not have the whole state of a consumer group, and a snapshot has no expiry times of fields.
     b"XGROUP XREADGROUP XACK XCLAIM XAUTOCLAIM XPENDING "
     b"HEXPIRE HEXPIREAT HPEXPIRE HPEXPIREAT HGETEX HSETEX "
-    # Which connections are subscribed differs between replicas.
-    b"PUBLISH SPUBLISH PUBSUB "
     # These describe the server, and scripts could call them.
     b"INFO LASTSAVE COMMAND CLUSTER LOLWUT"
 )
 """Refused in scripts too. Outside of scripts, any command that is neither about data nor answered here is refused."""
 _REFUSED_NAMES = frozenset(_REFUSED.split())
-_PASSED = (b"PING", b"ECHO", b"TIME")
+_PASSED = (b"ECHO", b"TIME", b"PUBSUB")
+_FOR_SUBSCRIBERS = re.compile(rb"[PS]?(UN)?SUBSCRIBE|PING|QUIT")
+_KEYSPACE = re.compile(rb"__key(space|event)?[@*]")
+_IS_SUBSCRIBED = (
+    "ERR Can't execute '%s': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+)
+_NOT_KEPT = (
+    "ERR %s needs a process that outlives its request, and this service's server is replaceable;"
+    ' write server = "kept" in service.toml, or subscribe in a [[daemon]]'
+)
+_PUBLISHING = (b"PUBLISH", b"SPUBLISH", b"EVAL")
 _SETS = (b"SMEMBERS", b"SINTER", b"SUNION", b"SDIFF", b"SPOP")
 _ORDERED = frozenset(
     [
         *_SETS,
         *b"KEYS HKEYS HVALS HGETALL SCAN SSCAN HSCAN ZSCAN SORT SORT_RO".split(),
-        *b"RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER".split(),
+        *b"RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER PUBSUB".split(),
     ]
 )
 """The commands that order.lua replaces."""
@@ -87,6 +96,10 @@ class Lane(Protocol):
     def daemon(self) -> int:
         """The number of the daemon that runs in it, or 0."""
 
+    @property
+    def keeps_server(self) -> bool:
+        """Whether the service has a kept server."""
+
     def draw(self) -> bytes:
         """Return its next random bytes."""
 
@@ -98,11 +111,18 @@ class Session:
     """The state of one connection. A method `_on_NAME` answers the command of that name."""
 
     def __init__(
-        self, recorder: Recorder, scripts: ScriptCaches, lane: Lane, database: int = 0, password: bytes = b""
+        self,
+        recorder: Recorder,
+        scripts: ScriptCaches,
+        lane: Lane,
+        database: int = 0,
+        password: bytes = b"",
+        descriptor: int = -1,
     ) -> None:
         """All sessions share `scripts`. Without a `password`, the client needs none."""
         self._password, self._is_admitted = password, not password
         self._recorder, self._caches, self._lane, self._database = recorder, scripts, lane, database
+        self._channels, self.subscriber = recorder.channels, Subscriber(lane.daemon, descriptor)
         self._protocol = 2
         self._name: bytes | None = None
         self._queue: list[Command] | None = None
@@ -158,6 +178,14 @@ class Session:
             self._watcher.close()
         self._watcher = None
 
+    def take_messages(self, enough_bytes: int) -> bytearray:
+        """Return the first of the messages that wait for the connection."""
+        return self.subscriber.take(self._protocol, enough_bytes)
+
+    @property
+    def _only_listens(self) -> bool:
+        return self._protocol == 2 and bool(self.subscriber.topics)
+
     def answer(self, command: Command) -> bytes:
         """Return the encoded reply to a command."""
         name, arguments = command[0].upper(), command[1:]
@@ -186,6 +214,8 @@ class Session:
         # A negative arity is a minimum.
         if length != info.arity if info.arity > 0 else length < -info.arity:
             raise CommandFailed(f"ERR wrong number of arguments for '{text.lower()}' command")
+        if self._only_listens and not _FOR_SUBSCRIBERS.fullmatch(name):
+            raise CommandFailed(_IS_SUBSCRIBED % text.lower())
         handler: Callable[..., bytes] | None = getattr(self, "_on_" + text.lower(), None)
         if handler is None and (name in _REFUSED_NAMES or not (info.categories & _DATA_CATEGORIES or name in _PASSED)):
             raise CommandFailed("ERR " + _REFUSAL % text)
@@ -214,14 +244,19 @@ class Session:
 
     def _run(self, command: Command, sent: Command, protocol: int | None) -> Any:
         """Run `sent` in place of `command`."""
+        if command[0] in (b"PUBSUB", *SCRIPT_COMMANDS):
+            self._channels.settle(self._lane.daemon)
         if not self._is_write(command[0]):
             return self._recorder.read(sent, self._database, self._lane.time_us, protocol)
         self._require_writable()
-        return self._recorder.write(sent, self._recorder.keys(command), self._database, self._lane.time_us, protocol)
+        reply = self._recorder.write(sent, self._recorder.keys(command), self._database, self._lane.time_us, protocol)
+        if command[0] in _PUBLISHING:
+            self._channels.collect(self._lane.daemon)
+        return reply
 
     def _is_write(self, name: bytes) -> bool:
         """PFCOUNT stores its result in the key."""
-        return b"write" in self._recorder.commands[name].flags or name in (b"EVAL", b"PFCOUNT")
+        return b"write" in self._recorder.commands[name].flags or name in (*_PUBLISHING, b"PFCOUNT")
 
     def _require_writable(self) -> None:
         if self._lane.access != READ_WRITE:
@@ -234,6 +269,45 @@ class Session:
     def _delete_expired(self, _: bytes) -> bytes:
         self._require_writable()
         return encode(self._recorder.delete_expired(self._lane.time_us))
+
+    # ── messages ──
+
+    def _on_publish(self, *command: bytes) -> bytes:
+        self._channels.settle(self._lane.daemon)
+        return self._run_plain(*command) if self._channels.has_subscribers else encode(0)
+
+    def _on_subscribe(self, command: bytes, *names: bytes) -> bytes:
+        daemon = self.subscriber.daemon
+        if not (self._lane.keeps_server or 0 != daemon == self._lane.daemon):
+            raise CommandFailed(_NOT_KEPT % command.decode())
+        if any(map(_KEYSPACE.match, names)):  # It would wait for ever.
+            raise CommandFailed("ERR " + _REFUSAL % "a subscription to keyspace notifications")
+        kind, replies = command.lower().removesuffix(b"subscribe"), []
+        for name in names:
+            self._channels.subscribe(self.subscriber, Topic(name, kind))
+            replies.append(self._confirm(command, kind, name))
+        return b"".join(replies)
+
+    def _on_unsubscribe(self, command: bytes, *names: bytes) -> bytes:
+        kind, replies = command.lower().removesuffix(b"unsubscribe"), []
+        for name in names or [topic.name for topic in self.subscriber.topics if topic.kind == kind]:
+            self._channels.unsubscribe(self.subscriber, Topic(name, kind))
+            replies.append(self._confirm(command, kind, name))
+        return b"".join(replies) or self._confirm(command, kind, None)
+
+    _on_spublish = _on_publish
+    _on_psubscribe = _on_ssubscribe = _on_subscribe
+    _on_punsubscribe = _on_sunsubscribe = _on_unsubscribe
+
+    def _confirm(self, command: bytes, kind: bytes, name: bytes | None) -> bytes:
+        shards = self.subscriber.kinds[SHARD]
+        count = shards if kind == SHARD else len(self.subscriber.topics) - shards
+        return encode_push([command.lower(), name, count], self._protocol)
+
+    def _on_ping(self, *command: bytes) -> bytes:
+        if self._only_listens and len(command) <= 2:
+            return encode([b"pong", b"".join(command[1:])])
+        return self._run_plain(*command)
 
     # ── scripts ──
 

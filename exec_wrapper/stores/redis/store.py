@@ -11,6 +11,7 @@ from typing import Any
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.stores.labels import describe_redis
+from exec_wrapper.stores.redis import channels
 from exec_wrapper.stores.redis.content import key_batches, read_large_key, read_records
 from exec_wrapper.stores.redis.log_check import LogChecksums
 from exec_wrapper.stores.redis.protocol import Command, CommandFailed, Connection, ConnectionLost
@@ -84,11 +85,14 @@ class RedisStore:
         for database, key_count in enumerate(self._run(questions)[1::2]):
             if key_count:
                 yield from self._database_records(database)
+        yield from self._control(b"CHANNELS")
 
     def take_state(self, records: Iterator[bytes]) -> None:
         self.open()
         self._run([(b"FLUSHALL",)])
+        self._control(b"CLEAR")
         self._apply(records)
+        self._control(b"LOADED")
 
     def check_disk(self, directory: Path) -> Check:
         """See `CheckedStore`."""
@@ -125,6 +129,7 @@ class RedisStore:
             raise StoreError(
                 "the dump of Redis has functions, which a cell cannot hold; use FUNCTION FLUSH before SAVE"
             )
+        self._control(b"CLEAR")
         # Loading the records checks the content, stores it as every replica will, and writes it to the log.
         with tempfile.TemporaryFile(dir=self._dump_file.parent) as spool:
             spool.writelines(pack_fields([record]) for record in self.snapshot_records())
@@ -142,15 +147,19 @@ class RedisStore:
         """See `SessionStore`. A `WATCH` of a daemon counts too, because `capture` would forget it."""
         return bool(self._control(b"OPEN"))
 
-    def forget_scripts(self, daemon: int) -> None:
-        """Empty the script cache of the daemon with this number."""
-        self._control(b"FORGET", b"%d" % daemon)
+    def begin_life(self, daemon: int) -> None:
+        """The daemon with this number starts, without cached scripts or subscriptions. `capture` must follow."""
+        self._control(b"BEGIN", b"%d" % daemon)
+
+    def end_run(self, daemon: int) -> None:
+        """That daemon is frozen again. `capture` must follow."""
+        self._control(b"END", b"%d" % daemon)
 
     def wake(self) -> tuple[int, int]:
-        """Answer those blocking commands of the running daemon that can end now.
+        """Answer those blocking commands of the running daemon that can end now, and give it some of its messages.
 
         Returns:
-            Their number, and the earliest time at which another one times out, or 0.
+            How many connections have got something, and the earliest time at which another command times out, or 0.
         """
         count, due_us = self._control(b"WAKE")
         return count, due_us
@@ -177,18 +186,26 @@ class RedisStore:
 
     def _apply(self, records: Iterable[bytes]) -> None:
         batch: list[Command] = []
+        for_relay: list[bytes] = []
         selected, size = None, 0
         for record in records:
             database, *command = unpack_fields(record)
-            if database != selected:
-                batch.append((b"SELECT", database))
-            batch.append(command)
-            selected, size = database, size + len(record)
+            if database == channels.PLACE:
+                for_relay.append(record)
+            else:
+                batch += [command] if database == selected else [(b"SELECT", database), command]
+                selected = database
+            size += len(record)
             if size > _BATCH_BYTES:
-                self._run(batch)
-                batch, selected, size = [], None, 0
-        if batch:
-            self._run(batch)
+                self._apply_batch(batch, for_relay)
+                batch, for_relay, selected, size = [], [], None, 0
+        self._apply_batch(batch, for_relay)
+
+    def _apply_batch(self, commands: list[Command], for_relay: list[bytes]) -> None:
+        if commands:
+            self._run(commands)
+        if for_relay:
+            self._control(b"APPLY", *for_relay)
 
     def _run(self, commands: list[Command]) -> list[Any]:
         with self._server() as server:

@@ -107,15 +107,21 @@ def running_instance(shim_library: str, password_file: str = "") -> Iterator[Ins
             yield instance
 
 
-def plain_dump(directory: Path, *lines: str) -> Path:
-    """Return the file that an ordinary server writes."""
+@contextmanager
+def plain_server(directory: Path) -> Iterator[str]:
+    """Yield the socket of an ordinary server."""
     need(PROGRAM)
     path = directory / "plain.sock"
-    with subprocess.Popen([PROGRAM, "--port", "0", "--unixsocket", path, "--dir", directory]) as server:
+    with subprocess.Popen([PROGRAM, "--port", "0", "--save", "", "--unixsocket", path, "--dir", directory]) as server:
         try:
             until(lambda: server.poll() is not None or accepts_connections(f"unix:{path}"), "Redis listens")
-            with closing(Connection(str(path))) as connection:
-                connection.call_all([*map(words, lines), [b"SAVE"]])
+            yield str(path)
         finally:
             server.kill()
+
+
+def plain_dump(directory: Path, *lines: str) -> Path:
+    """Return the file that an ordinary server writes."""
+    with plain_server(directory) as path, closing(Connection(path)) as connection:
+        connection.call_all([*map(words, lines), [b"SAVE"]])
     return directory / "dump.rdb"

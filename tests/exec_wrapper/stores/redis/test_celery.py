@@ -1,4 +1,4 @@
-"""Celery's own worker and its clients need no publish and subscribe in a cell."""
+"""Celery's own worker and its clients work in a cell."""
 
 import subprocess
 from pathlib import Path
@@ -19,11 +19,14 @@ CLIENT = """
 import celery
 from tasks import add
 print(add.delay(1, 2).get(timeout=120), celery.group(add.s(1), add.s(2))().get(timeout=120), flush=True)
-add.delay().revoke()
+print(len(add.app.control.ping(timeout=120, limit=1)), flush=True)
+add.app.conf.control_exchange = "unheard"
+celery.app.control.Control(add.app).revoke("task")
 """
 
 
-def test_results_arrive_and_a_broadcast_fails(one: Instance, tmp_path: Path) -> None:
+def test_results_arrive_and_a_broadcast_fails_only_if_nobody_hears_it(one: Instance, tmp_path: Path) -> None:
+    one.service.shim.keep_server(True)
     (tmp_path / "tasks.py").write_text(TASKS)
     options = {"env": one.service.shim.preloaded({"REDIS_URL": f"redis://{one.host}"}), "cwd": tmp_path, "text": True}
     command = ["/usr/bin/python3", "-B", "-m", "celery", "--app=tasks", "worker", "--pool=solo", "--task-events"]
@@ -32,7 +35,8 @@ def test_results_arrive_and_a_broadcast_fails(one: Instance, tmp_path: Path) -> 
             client = subprocess.run(["/usr/bin/python3", "-Bc", CLIENT], capture_output=True, **options)
         finally:
             worker.kill()
+            one.service.shim.keep_server(False)
         log = worker.stdout.read()
-    assert client.stdout == "3 [1, 2]\n", client.stderr + log
-    assert "PUBLISH is not available" in client.stderr
+    assert client.stdout == "3 [1, 2]\n1\n", client.stderr + log
+    assert "no worker has heard this broadcast" in client.stderr
     assert "is not available" not in log

@@ -82,12 +82,6 @@ def test_a_real_client_works(one: Instance, protocol: int) -> None:
     assert one.run("KEYS *") == []
 
 
-def test_publish_and_subscribe_are_refused(one: Instance) -> None:
-    lines = ["SUBSCRIBE a", "PSUBSCRIBE *", "SSUBSCRIBE a", "PUBLISH a b", "SPUBLISH a b"]
-    for line in (*lines, "EVAL redis.call('publish','a','b') 0"):
-        assert "is not available in a SPARE cell" in str(one.run(line))
-
-
 def test_a_password_is_checked(shim_library: str, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("right")
     with running_instance(shim_library, str(tmp_path / "secret")) as instance:
