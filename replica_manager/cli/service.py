@@ -59,7 +59,7 @@ def check(description: Path, output: str) -> int:
     """Check a service description.
 
     Reports all errors and warnings with line numbers. DESCRIPTION is a TOML file, or a directory with service.toml
-    (default: the current directory). Also warns of variables that name a stream or a store which a cell lacks.
+    (default: the current directory). Also warns of variables that name a store or protocol that a cell lacks.
     """
     path = description_path(description)
     findings = check_description(path)

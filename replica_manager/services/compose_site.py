@@ -29,14 +29,13 @@ from replica_manager.services import container_programs
 from replica_manager.services.compose.conversion import Choices, convert, render
 from replica_manager.services.compose.draft import Draft
 from replica_manager.services.compose.mounts import add_file_imports, add_image_volumes
-from replica_manager.services.compose.network import _configuration
 from replica_manager.services.compose.notes import Note, Notes, Refusal
 from replica_manager.services.compose.passwords import Passwords
 from replica_manager.services.compose.project import Project, read_project
-from replica_manager.services.compose.roles import image_of, is_proxy
+from replica_manager.services.compose.roles import image_of
 from replica_manager.services.description_check import CELL_FILE, check_description, load_description
 from replica_manager.services.errors import ServiceError
-from replica_manager.services.evidence import Fact, proxy_facts
+from replica_manager.services.evidence import Fact
 from replica_manager.services.new_site import NewSite, cell_name, container_cell, require_absent, with_swap
 from replica_manager.services.verdict import escape_unprintable, judge
 from replica_manager.system.manual import locate_pages
@@ -193,15 +192,6 @@ def _facts(draft: Draft, *, has_image: bool) -> Iterator[Fact]:
     if not has_image:
         base = image_of(draft.project, services[draft.application]).repository
         yield Fact("base", base, f"{draft.application} is based on the image {base}")
-    for name, service in services.items():
-        if name == draft.application or is_proxy(service):
-            labels = [f"{key}={value}" for key, value in service.get("labels", {}).items()]
-            yield from proxy_facts(labels, f"a label of {name} mentions WebSockets")
-        if name != draft.application and (name in draft.proxies or is_proxy(service)):
-            try:
-                yield from proxy_facts(_configuration(draft, name).split("\n"), f"the proxy {name} forwards WebSockets")
-            except Refusal as refusal:  # The proxy is left out, so its files need not be readable.
-                draft.notes.add("check", name, "configuration", f"is left out of the verdict: {refusal}")
 
 
 def _require_no_refusal(project: Project, notes: Notes) -> None:

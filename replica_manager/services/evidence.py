@@ -3,12 +3,13 @@
 import os
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import AnyStr, Final, Literal, NamedTuple
 
 import msgspec
 
+from exec_wrapper.protocol.other_protocols import needed_protocol
 from images.containers.cache import ContainerImage
 from images.containers.configuration import command_line
 from images.containers.tree import Tree
@@ -19,7 +20,7 @@ from replica_manager.services.container_programs import final_commands
 
 Source = Literal[
     "npm", "npm-direct", "python", "gem", "composer", "jar", "go", "crate", "file",
-    "program", "option", "jvm", "base", "proxy", "variable", "image-variable",
+    "program", "option", "jvm", "base", "proxy", "variable", "image-variable", "protocol",
 ]  # fmt: skip
 
 _READ_BYTES_MAX: Final = 512 << 20
@@ -87,16 +88,13 @@ def description_facts(service: ServiceDescription, secrets: Path) -> Iterator[Fa
             yield from _variables("variable", {variable: value}, "the variable")
 
 
-def proxy_facts(lines: Iterable[str], text: str) -> Iterator[Fact]:
-    """Yield the lines of a web server's configuration, without comments."""
-    for line in lines:
-        yield Fact("proxy", line[:_NAME_CHARACTERS_MAX].partition("#")[0], text)
-
-
 def _variables(source: Source, variables: Mapping[str, str], noun: str) -> Iterator[Fact]:
     for name, value in variables.items():
         if re.fullmatch(r"[\w.-]{1,100}", name) and not _OFF.fullmatch(value):
             yield Fact(source, f"{name}={value[:_NAME_CHARACTERS_MAX]}", f"{noun} {name}")
+            protocol, host = needed_protocol(name, value[:_NAME_CHARACTERS_MAX]) or ("", "")
+            if "." in host and not host.startswith(("127.", "0.")):
+                yield Fact("protocol", f"{source} {name}", f"{noun} {name} names a server that speaks {protocol}")
 
 
 class ImageEvidence:
@@ -157,8 +155,8 @@ class ImageEvidence:
                 name = re.sub("[_.]", "-", found[1].lower()) if source == "python" else found[1]
                 yield Fact(source, name, f"{noun} {name} is installed")
         if _PROXY_FILE.match(path):
-            lines = self._counted(self._read(path).decode(errors="replace").split("\n"))
-            yield from proxy_facts(lines, f"{path} forwards WebSockets")
+            for line in self._counted(self._read(path).decode(errors="replace").split("\n")):
+                yield Fact("proxy", line[:_NAME_CHARACTERS_MAX].partition("#")[0], f"{path} forwards WebSockets")
         elif path.endswith("/package.json") and _MANIFEST.fullmatch(path):
             yield from (Fact("npm-direct", name, f"{path} depends on {name}") for name in self._dependencies(path))
         elif path.endswith((".jar", ".war")):  # A ZIP file ends with the names of its members.

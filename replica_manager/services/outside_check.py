@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from exec_wrapper.protocol.description import ANY_HOST
+from exec_wrapper.protocol.other_protocols import BY_PORT
 from exec_wrapper.protocol.outside_messages import split_url
 from images.errors import RecipeInvalid
 from images.services.compiler import source_files
@@ -154,6 +155,9 @@ def _check_url(service: ServiceDescription, rule: Outside, path: KeyPath, report
         report.error(path, "the path has a segment `.` or `..`", "write the path as the server understands it")
     elif port == _SMTP_PORT:
         report.error(path, f"port {_SMTP_PORT} is for mail", "use [mail]")
+    elif port in BY_PORT:
+        hint = "switch that feature off; an application that needs it cannot run in a cell"
+        report.error(path, f"port {port} is for {BY_PORT[port]}, but a rule carries only HTTP", hint)
     elif _listens_on(service, port):
         report.error(path, f"the service itself listens on port {port}", "give the service another port")
     else:

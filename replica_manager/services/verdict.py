@@ -14,6 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from images.containers.cache import ContainerImage
 from images.services.schema import ServiceDescription
+from images.services.web_presets import web_tier
 from replica_manager.services.evidence import Fact, ImageEvidence, Source, description_facts
 from replica_manager.system.manual import locate_pages
 
@@ -91,7 +92,7 @@ _SIGNS: Final = (
         "stream",
         "WebSockets and event streams",
         "they get 501, so live updates fail; a page that falls back to long polling delays all other clients",
-        "switch them off, or list their paths in `refuse`; see docs/reference/environment.md#event-streams",
+        "use a kept server that is not limited to one worker, or switch them off; see docs/reference/streams.md",
         {},
         {
             "npm": r"socket\.io|sockjs|express-ws|@fastify/websocket|@nestjs/websockets|graphql-ws|y-websocket"
@@ -110,6 +111,14 @@ _SIGNS: Final = (
             "variable": _STREAM_SETTING,
             "image-variable": _STREAM_SETTING,
         },
+    ),
+    _Limit(
+        "protocol",
+        "connections to other servers",
+        "a cell can only send mail and make HTTP calls, so requests that need this server fail",
+        "switch that feature off, or keep the application outside; see docs/reference/mail-and-calls.md#limits",
+        {"protocol": "variable .*"},
+        {"protocol": ".*"},
     ),
     _store(
         "MongoDB",
@@ -163,7 +172,7 @@ class Objection:
     """A limit of a cell that the application reaches, or may reach."""
 
     limit: str
-    """`start`, `stream`, `store` or `randomness`."""
+    """`start`, `stream`, `protocol`, `store` or `randomness`."""
     subject: str
     is_certain: bool
     evidence: tuple[str, ...]
@@ -187,7 +196,7 @@ class Verdict:
             lines += [f"    Evidence: {'; '.join(objection.evidence)}", f"    Effect: {objection.effect}"]
             lines.append(f"    Next: {locate_pages(objection.next_step)}")
         if not self.objections:
-            lines.append("  No sign of a stream, an unknown store or unagreed randomness. A rehearsal tests the rest.")
+            lines.append("  No sign of anything that a cell lacks. A rehearsal tests the rest.")
         return "\n".join(lines)
 
 
@@ -197,7 +206,10 @@ def judge(
     """Return the verdict on a service, given the directory of its secrets and the image of its container."""
     inside = ImageEvidence(image, service) if image else None
     patterns: dict[Source, list[tuple[re.Pattern[str], int, bool]]] = {}
+    has_streams = service.is_kept and (service.container is not None or not web_tier(service).has_one_worker)
     for index, limit in enumerate(_SIGNS):
+        if limit.name == "stream" and has_streams:
+            continue
         for is_certain, signs in ((True, limit.certain), (False, limit.possible)):
             for source, pattern in signs.items():
                 patterns.setdefault(source, []).append((re.compile(pattern, re.I | re.S), index, is_certain))

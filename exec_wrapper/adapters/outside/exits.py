@@ -35,6 +35,7 @@ from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.strays import MEMORY_S
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Description
+from exec_wrapper.protocol.other_protocols import BY_PORT
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     OUTBOX_FULL,
@@ -158,7 +159,7 @@ class ServiceExits:
         host, _, port = self._shim.take_unknown_host().rpartition(":")
         if host and not self._is_listed(host.lower()):  # Such a name fails only in a look-up for IPv6.
             shown = "" if port in ("80", "443") or not port.isdigit() else ":" + port
-            scheme = "http" if port == "80" else "https"
+            scheme = "http" if port == "80" else BY_PORT.get(int(shown[1:] or 0), "https").lower()
             self._notices.append(Notice(UNLISTED_CALL, f"* {scheme}://{host}{shown}/"))
         return [self._notices.popleft() for _ in range(len(self._notices))]
 

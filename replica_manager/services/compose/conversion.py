@@ -89,7 +89,6 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
             draft.daemons[daemon] = project.services[daemon]["environment"]
     workers, once, proxies = having("worker"), having("once"), having("proxy")
     draft.writers.extend([application, *workers, *draft.daemons, *proxies])
-    draft.proxies.extend(proxies)
     for job in (*workers, *once):
         share_environment(draft, job)
     _convert_application(draft, proxies, choices)

@@ -72,8 +72,6 @@ class Draft:
     """The variables of the application and its jobs, still with their passwords."""
     writers: list[str] = field(default_factory=list)
     """The services that must stop before the data is copied."""
-    proxies: list[str] = field(default_factory=list)
-    """The reverse proxies that the cell's own replaces."""
     copies: dict[str, str] = field(default_factory=dict)
     """The paths that may have existing files, each with a service that mounts it."""
     imports: list[str] = field(default_factory=list)

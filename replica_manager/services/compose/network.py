@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from exec_wrapper.protocol.other_protocols import needed_protocol
 from images.services.schema import HostName
 from replica_manager.services.compose.draft import Draft, checked
 from replica_manager.services.compose.forms import command_of, is_true, mapping, port_range
@@ -62,8 +63,13 @@ def convert_hosts(draft: Draft, inside: list[str]) -> None:
         url, is_host = URL.search(value), re.search("(?i)(host|hostname|server|addr)$", key)
         host = url["host"] if url else value.partition(":")[0] if is_host else ""
         is_store = _STORE_SCHEMES.match(url["scheme"]) if url else re.search("(?i)db|database|sql|^pg|postg|redis", key)
-        place = (owner, f"environment.{key}")
-        if host and re.search("(?i)smtp|mail", url["scheme"] if url else key):
+        place, is_tls = (owner, f"environment.{key}"), value.startswith(("tls://", "ssl://"))
+        protocol, server = needed_protocol(key, value) or ("", "")
+        if protocol and server not in (*names, *LOOPBACK):
+            problem = f"names a server that speaks {protocol}, but a cell can only send mail and make HTTP calls; "
+            problem += "unset this if the application runs without that server, or else keep the application outside"
+            draft.notes.add("refused", *place, problem)
+        elif host and not protocol and re.search("(?i)smtp|mail", url["scheme"] if url and not is_tls else key):
             draft.notes.add("check", *place, "to send mail, use localhost:25 and add [mail]; see " + _CALLS)
         elif not host or host in names or host.startswith("/"):
             continue

@@ -48,6 +48,7 @@ def directory(tmp_path: Path) -> Path:
         (SITE + rule("https://10.1.2.3/"), 6, 'address = "10.1.2.3:443"'),
         (SITE + rule("http://localhost:9000/"), 6, 'address = "localhost:9000"'),
         (SITE + rule("http://pay.test:25/"), 6, "use [mail]"),
+        (SITE + rule("https://mail.test:993/"), 6, "is for IMAP"),
         (TOP + NODE + rule("http://pay.test:3000/"), 7, "listens on port 3000"),
         (SITE + rule("http://127.0.0.1:8080/cron"), 6, "an effect on the site's own URL"),
         (TOP + 'url = "https://shop.test"\n' + PHP + rule("http://SHOP.test"), 7, "an effect on the site's own URL"),

@@ -21,6 +21,7 @@ from images.services.schema import DESCRIPTION_FILE, TEMPLATES, ServiceDescripti
 from replica_manager.cli.service import check
 from replica_manager.cli.service_new import new
 from replica_manager.services.description_check import load_description
+from replica_manager.services.errors import ServiceError
 from replica_manager.services.site import open_site
 from replica_manager.services.verdict import Verdict, judge
 from tests.containers.local_images import TOOLS, Files, link, write_archive, write_image
@@ -39,6 +40,7 @@ def _directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def verdict(files: Files, command: str = "/app/main", inherited: Mapping[str, str] = {}, **keys: Any) -> Verdict:
     config = Configuration(command=command.split(), environment=dict(inherited))
     image = ContainerImage("sha256:0", config, write_archive(Path("tree.tar"), files), 1)
+    keys.setdefault("server", "replaceable")
     service = msgspec.convert({"name": "a", "container": {"image": "a"}, **keys}, ServiceDescription)
     return judge(service, Path("secrets"), image)
 
@@ -88,7 +90,7 @@ def fat_jar(member: str) -> bytes:
     ],
 )
 def test_a_sign_in_the_image_is_reported_with_its_evidence(files: Files, heading: str, evidence: str) -> None:
-    found = verdict(files, server="replaceable")
+    found = verdict(files)
     assert headings(found.render()) == [heading]
     assert evidence in found.objections[0].evidence[0]
 
@@ -197,22 +199,44 @@ def convert(services: dict[str, Any], *options: str) -> str:
     return CliRunner().invoke(new, words, catch_exceptions=False).output
 
 
-@pytest.mark.parametrize("options", [(), ("--without", "front")])
-def test_a_compose_file_alone_gives_a_verdict(options: tuple[str, ...]) -> None:
-    Path("site.conf").write_text("proxy_pass http://web:80;\nproxy_set_header Upgrade $http_upgrade;")
+def test_a_compose_file_alone_gives_a_verdict() -> None:
     Path("Dockerfile").write_text("FROM oven/bun:1")
-    web = {"build": ".", "labels": {"caddy.@ws": "header Upgrade websocket"}}
-    front = {"image": "nginx", "ports": ["80:80"], "volumes": ["./site.conf:/etc/nginx/conf.d/site.conf"]}
-    report = convert({"web": web, "front": front}, *options)
-    assert headings(report) == [STREAM, "May not work: random numbers of Bun"]
+    report = convert({"web": {"build": ".", "ports": [80], "environment": {"WEBSOCKETS_ENABLED": "true"}}})
+    assert headings(report) == ["May not work: random numbers of Bun"]
     assert "Verdict, from the settings alone:" in report
-    assert "a label of web mentions WebSockets; the proxy front forwards WebSockets" in report
 
 
-def test_an_unreadable_proxy_that_is_left_out_refuses_nothing() -> None:
-    Path("site.conf").write_bytes(bytes(5 << 20))
-    front = {"image": "nginx", "volumes": ["./site.conf:/etc/nginx/conf.d/site.conf"]}
-    assert "left out of the verdict" in convert({"web": {"image": "a"}, "front": front}, "--without", "front")
+def test_only_a_server_without_streams_gets_an_objection_to_them() -> None:
+    assert not verdict(SOCKET_IO, server="kept").objections
+    keys = {"name": "a", "gunicorn": {"app": "a:b", "directory": "/a"}, "environment": {"WEBSOCKETS": "1"}}
+    assert headings(judge(msgspec.convert(keys, ServiceDescription), Path("secrets")).render()) == [STREAM]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "protocol"),
+    [
+        ("WEBMAIL_DEFAULT_HOST", "tls://hunter2.test", "a protocol other than HTTP"),
+        ("MAIL_HOST", "ssl://hunter2.test:993", "IMAP"),
+        ("IMAP_SERVER", "hunter2.test", "IMAP"),
+        ("INBOX_HOST", "hunter2.test:110", "POP3"),
+        ("USERS", "ldaps://a:hunter2@users.test/dc=a", "LDAP"),
+    ],
+)
+def test_a_server_with_another_protocol_is_refused(name: str, value: str, protocol: str) -> None:
+    with pytest.raises(ServiceError, match=f"{name}: names a server that speaks {protocol},") as refusal:
+        convert({"web": {"image": "a", "environment": {name: value}}})
+    report = verdict({}, environment={name: value}).render()
+    assert headings(report) == ["Will not work: connections to other servers"]
+    assert "hunter2" not in f"{report}{refusal.value}"
+    assert headings(verdict({}, inherited={name: value}).render()) == ["May not work: connections to other servers"]
+
+
+def test_mail_calls_and_the_own_ports_of_an_application_need_no_other_protocol() -> None:
+    variables = {"A_SMTP_SERVER": "tls://a.test", "MAIL_HOST": "ssl://a.test", "RELAY": "ssl://a.test:465"}
+    variables |= {"LDAP_HELP_URL": "https://a.test", "LDAP_USER": "a.b", "IMAP_HOST": "", "SFTP_ADDR": "0.0.0.0:2022"}
+    report = convert({"web": {"image": "a", "environment": variables}})
+    assert not headings(report)
+    assert "A_SMTP_SERVER: to send mail" in report
 
 
 def test_check_repeats_the_verdict_on_a_secret_and_succeeds() -> None:
@@ -230,9 +254,11 @@ def test_check_repeats_the_verdict_on_a_secret_and_succeeds() -> None:
 @pytest.mark.slow
 @pytest.mark.needs(*TOOLS)
 def test_new_and_the_build_give_the_verdict_on_an_image() -> None:
-    write_image(Path("app.tar").absolute(), {"main": DYNAMIC, **SOCKET_IO}, Cmd=["/main"], ExposedPorts={"80": {}})
+    write_image(
+        Path("app.tar").absolute(), {"main": DYNAMIC, "libcoreclr.so": ""}, Cmd=["/main"], ExposedPorts={"80": {}}
+    )
     report = CliRunner().invoke(new, ["shop", "--from", "docker-archive:app.tar"], catch_exceptions=False).output
-    assert headings(report) == [STREAM]
+    assert headings(report) == ["May not work: random numbers of .NET"]
 
     def stop(found: Verdict) -> None:
         raise InterruptedError(found.render())

@@ -1,0 +1,37 @@
+"""Recognizes addresses of servers that speak neither HTTP nor SMTP, and that a domain therefore cannot reach."""
+
+import re
+from typing import Final
+
+_PORTS: Final = {
+    "IMAP": (143, 993),
+    "POP3": (110, 995),
+    "Sieve": (4190,),
+    "LDAP": (389, 636),
+    "FTP": (21, 990),
+    "SFTP": (),
+    "SMB": (445,),
+    "XMPP": (5222,),
+    "IRC": (6667, 6697),
+}
+BY_PORT: Final = {port: name for name, ports in _PORTS.items() for port in ports}
+_BY_SCHEME: Final = {name.lower() + end: name for name in _PORTS for end in ("", "s")}
+_BARE_TLS: Final = ("tls", "ssl")
+_ADDRESS: Final = re.compile(r"(?:([a-z0-9]+)://(?:[^/\s]*@)?)?([\w.-]+)(?::([0-9]{1,5}))?(?:[/,; ].*)?", re.I | re.S)
+_NAMES_A_SERVER: Final = re.compile(r"(?i)(host|hostname|server|addr|address|url|uri)s?$")
+_SENDS_MAIL: Final = re.compile(r"(?i)smtp|(^|_)e?mail(er)?_|:(25|465|587)$")
+
+
+def needed_protocol(variable: str, value: str) -> tuple[str, str] | None:
+    """Return the protocol and the host, if a variable names such a server."""
+    if not (address := _ADDRESS.fullmatch(value)):
+        return None
+    scheme, host, port = (address[1] or "").lower(), address[2], int(address[3] or 0)
+    if scheme in _BY_SCHEME:
+        return _BY_SCHEME[scheme], host
+    if scheme not in _BARE_TLS and (scheme or not _NAMES_A_SERVER.search(variable)):
+        return None
+    named = (_BY_SCHEME[word] for word in re.split("[_.-]", variable.lower()) if word in _BY_SCHEME)
+    if protocol := BY_PORT.get(port) or next(named, None):
+        return protocol, host
+    return ("a protocol other than HTTP", host) if scheme and not _SENDS_MAIL.search(f"{variable}={value}") else None
