@@ -2,12 +2,14 @@
 
 import ast
 import shutil
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from images.catalog import Catalog
+from replica_manager.deploy.machine.cell import spare_command
 from replica_manager.services.site import open_site
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import ProbeCell
@@ -61,7 +63,7 @@ class MessageCell(ProbeCell):
     def require_each_way_works(self, name: str) -> None:
         until(lambda: self.serves() and len(self.domains("active")) == 4, "all domains run the server", BOOT_S)
         until(lambda: self.get("/daemon/probe") == [1] * len(WAYS), "the daemon listens")
-        self.spare("service", "run", "send", "daemon", name)
+        subprocess.run(spare_command("service", "run", "-c", str(self.file), "send", "daemon", name), check=True)
         until(lambda: all(texts.count(name + "!") == 1 for texts in self.get("/").values()))
 
 

@@ -42,7 +42,7 @@ class NotifyingStore(Protocol):
     kept_sessions: Collection[int]
 
     def idle_sessions(self) -> dict[int, bool]:
-        """Return the process id of each connection of the service, and whether it is between two transactions."""
+        """Return the process id of each connection of the service, oldest first, and whether it is idle."""
 
 
 class _Held(NamedTuple):
@@ -109,12 +109,12 @@ class HeldNotifications:
         self._read_file()
         if daemon in self._overflowed:
             raise JobFailed(f"it has not taken {HELD_BYTES_MAX >> 20} MiB of notifications")
-        connections = {(one.backend, one.descriptor) for one in self._held if one.daemon == daemon}
-        sessions, has_delivered = self._store.idle_sessions() if connections else {}, False
-        for backend, descriptor in sorted(connections):
-            if backend not in sessions:
-                self._held = [one for one in self._held if one.backend != backend]
-            elif sessions[backend]:
+        descriptors = {one.backend: one.descriptor for one in self._held if one.daemon == daemon}
+        sessions, has_delivered = self._store.idle_sessions() if descriptors else {}, False
+        if closed := descriptors.keys() - sessions.keys():
+            self._held = [one for one in self._held if one.backend not in closed]
+        for backend, is_idle in sessions.items():  # epoll reports them in this order, and process ids may wrap around.
+            if is_idle and (descriptor := descriptors.get(backend)) is not None:
                 with suppress(ProcessLookupError, ConnectionError), borrow_socket(backend, descriptor) as connection:
                     has_delivered |= self._send_batch(backend, connection)
         return has_delivered

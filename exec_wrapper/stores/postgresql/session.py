@@ -303,8 +303,9 @@ class Session:
         return {int(row[0]) for row in self.query("SELECT pid" + _OF_SERVICE)}
 
     def idle_sessions(self) -> dict[int, bool]:
-        """Return the id of each connection of the service, and whether it is between two transactions."""
-        return {int(row[0]): row[1] == "idle" for row in self.query("SELECT pid, state" + _OF_SERVICE)}
+        """Return the id of each connection of the service, oldest first, and whether it is between transactions."""
+        rows = self.query("SELECT pid, state" + _OF_SERVICE + " ORDER BY backend_start, pid")
+        return {int(row[0]): row[1] == "idle" for row in rows}
 
     def disconnect_service(self, kept: Collection[int] = ()) -> None:
         """Close the service's other connections, and wait until they are gone."""
