@@ -198,6 +198,7 @@ class FailoverClient:
         self._timer: asyncio.TimerHandle | None = None
         self._pump_handle: asyncio.Handle | None = None
         self._is_closed = False
+        self._offers: dict[int, bool] = {}
         self.on_stream_news: Callable[[bool, str], None] | None = None
         """For a proxy with a key: gets each server's answers to `TAKES_STREAMS`. Set it before `open`."""
 
@@ -412,7 +413,8 @@ class FailoverClient:
         if (front := self._fronts.get(server)) is not None and front.take(message):
             return
         if self.on_stream_news is not None and isinstance(message, Reply) and message.client == TAKES_STREAMS.client:
-            self.on_stream_news(message.outcome == Outcome.ANSWERED, str(message.payload, "latin-1"))
+            self._offers[server] = message.outcome == Outcome.ANSWERED  # A server that has just started may not know.
+            self.on_stream_news(any(map(self._offers.get, self._lines)), str(message.payload, "latin-1"))
             return
         self.core.on_message(server, message, monotonic_ms())
         self._touch()

@@ -138,7 +138,7 @@ class HttpConnection(Connection):
             return
         if self._streamed is not None and self._streamed.is_websocket:
             self._pass_input(data)
-            if self._stream.has_client_ended:
+            if self._stream.has_client_ended and self._streamed is not None:
                 self._hang_up()
             return
         if data and self._framer.edit is None:
@@ -389,15 +389,16 @@ class HttpConnection(Connection):
             self._arrival.note(is_partial=False, is_new=False, now_ms=self._active_ms)
             self._pass_input(self._framer.take_rest())
             self._hold()
-        if self._streamed.is_endless and self._is_leaving:
+        if self._is_leaving:
             self._hang_up()
         self._listener.unread.note(self)
 
     @property
     def _is_leaving(self) -> bool:
-        """Whether the listener is shutting down, or reads no more of a WebSocket."""
-        is_deaf = self._rejection is not None and self._streamed is not None and self._streamed.is_websocket
-        return self._listener.is_finishing or is_deaf
+        """Whether an endless stream must end, since the listener is shutting down or reads no more of a WebSocket."""
+        if self._streamed is None or not self._streamed.is_endless:
+            return False
+        return self._listener.is_finishing or (self._streamed.is_websocket and self._rejection is not None)
 
     def on_end(self, is_complete: bool) -> None:
         """See `StreamClient`."""

@@ -17,6 +17,8 @@ from replica_manager.protocol.requests import Outcome, Submission
 
 INPUT_BYTES_MAX = 256 * 1024
 """For one visit. A client that has more waiting is not read."""
+HELD_BYTES_MAX = 128 << 20
+"""For the input of all clients. Beyond it, a client that sends more is disconnected."""
 RETRY_S, LATER_RETRY_S = 0.05, 1.0
 _NOT_EXECUTED = (Outcome.UNAVAILABLE, Outcome.UNKNOWN_CLIENT)
 
@@ -62,6 +64,7 @@ class StreamVisits:
         self._token_counts: dict[str, int] = {}
         self._inputs: dict[str, bytearray] = {}
         """In the order of their turns."""
+        self._held_bytes = 0
         self._gone: dict[str, None] = {}
         """The streams whose end the server has yet to learn, after their input."""
         self._client: ClientId | None = None
@@ -107,8 +110,12 @@ class StreamVisits:
 
     def send(self, name: str, data: bytes) -> bool:
         """Queue a client's input. Return whether there is room for more."""
+        if self._held_bytes + len(data) > HELD_BYTES_MAX:
+            self._streams[name].client.on_end(is_complete=False)
+            return True
         waiting = self._inputs.setdefault(name, bytearray())
         waiting += data
+        self._held_bytes += len(data)
         self._want_visit()
         return len(waiting) < self._input_bytes_max
 
@@ -180,6 +187,7 @@ class StreamVisits:
                 break
             waiting = self._inputs.pop(name)
             events += Event(DATA, name, bytes(waiting[:room])).encode()
+            self._held_bytes -= min(room, len(waiting))
             del waiting[:room]
             if waiting:
                 self._inputs[name] = waiting
@@ -234,9 +242,10 @@ class StreamVisits:
             self._cut(lambda stream: stream.token != visited.token and stream.opened_after < self._sent_count)
 
     def _start_over(self) -> None:
-        self._visit = Visit(self.listener, starts_over=True) if self.is_offered else None
+        self._visit = Visit(self.listener, starts_over=True) if self.is_offered or self._streams else None
         self._cut(lambda _: True)
         self._inputs.clear()
+        self._held_bytes = 0
         self._gone.clear()
 
     def _cut(self, is_dead: Callable[[_Stream], bool]) -> None:
@@ -254,7 +263,7 @@ class StreamVisits:
             stream.client.on_output(event.data)
         else:
             self._remove(event.stream)
-            self._inputs.pop(event.stream, None)
+            self._held_bytes -= len(self._inputs.pop(event.stream, b""))
             stream.client.on_end(is_complete=event.kind == END)
 
 

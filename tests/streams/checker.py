@@ -42,7 +42,8 @@ class Campaign:
             tasks = [group.create_task(client) for client in self._crowd.clients(client_count)]
             for disturb in [*disturbances, None]:
                 await self._await_all_served(client_count)
-                self._tell(f"{len(self._crowd.connections)} connections so far; next: {disturb and disturb.__name__}")
+                step = disturb.__name__.strip("_") if disturb else "the end"
+                self._tell(f"{time.strftime('%X')} {len(self._crowd.connections)} connections so far; next: {step}")
                 if disturb:
                     await disturb()
             self._crowd.is_talking = False
@@ -74,7 +75,7 @@ class Campaign:
 
     async def _through_restart(self, *words: str) -> None:
         """No connection may close before the restart, and the WebSockets must then get a closing frame."""
-        began_s, readers = time.time(), self._readers()
+        began_s, readers = time.time(), [one for one in self._readers() if not one.is_poll]
         await self._spare(*words)
         await eventually(lambda: not any(one.is_open for one in readers), "the restart has closed all connections")
         restarts_s = [one["at_us"] / 1e6 for one in self._cell.events("server_restarting")]

@@ -24,6 +24,8 @@ class Connection:
     url: str
     first: int
     reads: bool = True
+    is_poll: bool = False
+    """Whether it is a series of requests, which may outlast a restart."""
     received: list[str] = field(default_factory=list)
     sent: list[str] = field(default_factory=list)
     opened_s: float = field(default_factory=time.time)
@@ -124,7 +126,7 @@ class Crowd:
     async def _poll(self, url: str, chance: random.Random, pause_s: float, own: list[Connection]) -> None:
         async with http_client() as client:
             first = int((await client.get(url + "/count")).raise_for_status().text)
-            received = self._note(Connection(url, first), own).received
+            received = self._note(Connection(url, first, is_poll=True), own).received
             while True:
                 received += (await client.get(f"{url}/after/{first + len(received)}")).raise_for_status().json()
                 await asyncio.sleep(0.5)

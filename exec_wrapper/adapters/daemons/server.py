@@ -145,7 +145,8 @@ class KeptServer:
         if KEY in self._keeper.store:
             life, table = self._daemons.life(SERVER), self._clients.streams
             leases = Leases(self._keeper.store, context, life.number)
-            held, due_us = (table.waiting_listeners, self._due_us) if life.history and table else (set(), NEVER)
+            may_run = life.history and table and not self._ledger.is_held
+            held, due_us = (table.waiting_listeners, self._due_us) if may_run else (set(), NEVER)
             for ring in self._bell.rings(leases, held, life.number, due_us, context):
                 self._upkeep.notices.append(Notice(RING, ring.encode()))
 

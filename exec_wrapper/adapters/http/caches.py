@@ -32,6 +32,7 @@ class CacheFiles:
     def __init__(self, description: Description, shim: Shim) -> None:
         self._tree, self._shim = Tree(description.container.root if description.container else "/"), shim
         self._lane_directories = LANE_DIRECTORIES if description.container else description.lane_directories
+        self._keeps_server = description.keeps_server
         self._list = Path(description.state_directory, "cache-files")
         """Has the settled ones, for a replica that starts on this disk again."""
         self._settled: set[str] = set()
@@ -92,7 +93,7 @@ class CacheFiles:
     def remove_recent(self) -> None:
         """The requests since `settle` are undone."""
         self._recent = self._take_recent()
-        if self._recent.isdisjoint(self._settled):
+        if self._keeps_server or self._recent.isdisjoint(self._settled):  # A kept server may need its own files.
             _remove(self._tree.remove_with_content, self._take_recent())
         else:  # It may have held a version, without which outdated entries would be valid again.
             self.remove_all()

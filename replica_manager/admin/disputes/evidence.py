@@ -149,7 +149,7 @@ def masked_evidence(
     """Mask a request and the results for it.
 
     The arguments, input and output of a management command are masked whole, because only admins may see them.
-    So are the messages on streams.
+    So are a visit and its reply.
 
     Args:
         request: the request or its beginning.

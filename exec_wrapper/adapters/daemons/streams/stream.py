@@ -60,7 +60,7 @@ class Stream:
         if self._has_head:
             self._add(b"".join(connection.body.pieces or ()))
             connection.body = Body(self._bytes_max)
-        if connection.reader.is_complete or (is_closed and connection.is_event_stream):
+        if connection.reader.is_complete or (is_closed and connection.is_event_stream and connection.reconnects):
             self._output += b"0\r\n\r\n" if self._is_chunked else b""
             self._last_kind = END
         elif is_closed:

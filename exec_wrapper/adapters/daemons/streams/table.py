@@ -74,7 +74,7 @@ class StreamTable:
                 self._remove(stream)
 
     def hang_up(self) -> None:
-        """Close all connections. The clients still get what the server has sent (H6)."""
+        """Close all connections. The clients get as much of the output as the next `hand_over` records (H6)."""
         for stream in _in_order(self._open.values()):
             self._disconnect(stream)
 
@@ -154,12 +154,12 @@ class StreamTable:
         if stream.connection.send_piece():
             self._touch(stream)
             return True
+        if stream.connection.unsent_bytes:
+            return False
+        self._sending.discard(stream)
         if stream.has_client_ended:
             self._remove(stream)
-            return True
-        if not stream.connection.unsent_bytes:
-            self._sending.discard(stream)
-        return False
+        return stream.has_client_ended
 
     # ── the end of a run ──
 

@@ -16,8 +16,15 @@ static bool find_status(int directory, const char *path, int flags, struct stat 
 /* A file that requests build piece by piece, as from the chunks of an upload, is no cache. Once it had been removed, the
  * next piece would begin a new file without an error. So a request's first write must be at the file's beginning. */
 static bool refuses_piece(const char *path) {
-    if (page->daemon || !is_cache(path) || is_among_logs(path)) return false;
+    if (page->daemon || !is_cache(path) || could_be_log(path) || has_ending(path, ".out")) return false;
     return !has_path(path, page->cache_paths) && refuse_path(path);
+}
+
+/* SQLite notices that its file was removed. */
+static bool is_sqlite_file(int fd, const char *path) {
+    char magic[16];
+    if (is_sqlite_log(path) || has_ending(path, "-journal")) return true;
+    return pread(fd, magic, sizeof magic, 0) == sizeof magic && !memcmp(magic, "SQLite format 3", sizeof magic);
 }
 
 /* Call this before a write at the offset `at`. */
@@ -28,9 +35,8 @@ static bool refuses_write_at(int fd, off_t at) {
     if (!is_cache(resolved) || is_fixed(&status)) return is_unchangeable(resolved) && refuse_path(resolved);
     int flags = REAL(fcntl)(fd, F_GETFL);
     if ((flags & O_ACCMODE) == O_RDONLY || (flags & O_APPEND && is_named_like_log(resolved))) return false;
-    bool is_database_page = at != AT_POSITION && (flags & O_ACCMODE) == O_RDWR; /* as from SQLite */
     if (at == AT_POSITION) at = flags & O_APPEND ? status.st_size : lseek(fd, 0, SEEK_CUR);
-    if (at > 0 && !is_database_page && refuses_piece(resolved)) return true;
+    if (at > 0 && !is_sqlite_file(fd, resolved) && refuses_piece(resolved)) return true;
     note_cache(resolved, false);
     return false;
 }
@@ -40,8 +46,8 @@ static bool refuses_stream(const char *path, const char *mode) {
     struct stat status;
     char resolved[PATH_MAX];
     if (!path || !strpbrk(mode, "wa+")) return false;
-    bool appends = *mode == 'a' && !strchr(mode, '+') && find_watched_file(AT_FDCWD, path, 0, &status, resolved);
-    if (appends && status.st_size && !is_named_like_log(resolved) && refuses_piece(resolved)) return errno = EROFS, true;
+    bool appends = *mode == 'a' && find_watched_file(AT_FDCWD, path, 0, &status, resolved);
+    if (appends && status.st_size && refuses_piece(resolved)) return errno = EROFS, true;
     return refuses_open(AT_FDCWD, path, O_WRONLY | O_CREAT | O_TRUNC) && (errno = EROFS);
 }
 

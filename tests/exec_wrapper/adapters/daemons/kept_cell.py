@@ -73,6 +73,12 @@ class Listener:
         request = request.replace(b"Host:", UPGRADE) if expression.startswith("ws") else request
         return name, reply_to(self._cell, streams.tagged(request, Tag(self.name, name)))
 
+    def ask_for_events(self) -> str:
+        """Open a stream as an EventSource does."""
+        request = b"GET /events(self) HTTP/1.1\r\nHost: site\r\nAccept: text/event-stream\r\n\r\n"
+        reply_to(self._cell, streams.tagged(request, Tag(self.name, "e" * 16)))
+        return "e" * 16
+
     def open(self, expression: str) -> str:
         name, reply = self.ask(expression)
         self.token = streams.token_in(reply)

@@ -1,6 +1,7 @@
 """Management commands beside a kept server, which is frozen meanwhile."""
 
 import sys
+import tempfile
 from dataclasses import replace
 
 import pytest
@@ -52,6 +53,14 @@ def test_a_failed_command_spares_a_server_that_has_a_temporary_file(cell: Daemon
     ask(cell, "notes.append('a')")
     command(cell, "open('file', 'w').close(), crash()")
     assert (ask(cell, "notes"), crashes(cell)) == (["a"], [])
+
+
+def test_a_failed_command_removes_only_those_cached_files_that_it_has_written(cell: DaemonCell) -> None:
+    begin(cell, codes=[""], change=with_command)
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+        ask(cell, f"[Path('{directory}', name).write_text('a') for name in ('page', 'upload')]")
+        command(cell, f"open('{directory}/page', 'w').close(), crash()")
+        assert ask(cell, f"os.listdir('{directory}')") == ["upload"]
 
 
 def test_a_server_never_writes_to_a_file_that_the_undo_of_a_waiting_command_has_replaced(cell: DaemonCell) -> None:

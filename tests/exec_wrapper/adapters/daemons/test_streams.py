@@ -69,6 +69,13 @@ def test_the_server_gets_all_input_before_it_learns_that_a_client_has_gone(cell:
     assert ask(cell, "sum(map(len, notes)), gone") == (200_000, [1])
 
 
+def test_a_server_that_reads_late_still_gets_all_input(cell: DaemonCell, listener: Listener) -> None:
+    socket = listener.open("ws(self, on_input=lambda data: bell.wait() and notes.append(data))")
+    listener.visit(Event(DATA, socket, b"x" * 2_000_000), Event(END, socket))
+    ask(cell, "bell.set()")
+    assert ask(cell, "sum(map(len, notes)), gone") == (2_000_000, [1])
+
+
 def test_only_a_websocket_takes_input(cell: DaemonCell, listener: Listener) -> None:
     events = listener.open("events(self)")
     listener.visit(Event(DATA, events, b"GET /refused"))
@@ -90,10 +97,11 @@ def test_the_end_of_a_lease_closes_its_streams(cell: DaemonCell, listener: Liste
 def test_a_restart_delivers_the_last_output_and_closes_the_streams(cell: DaemonCell, listener: Listener) -> None:
     socket, events = listener.open("ws(self)"), listener.open("events(self)")
     soon, never = listener.open("time.sleep(2) or say(b'last')"), listener.open("bell.wait()")
+    source = listener.ask_for_events()
     assert order(cell, RESTART) == 200
     assert listener.visit().token == ""
-    assert listener.ends == {socket: CUT, events: END, soon: END, never: CUT}
-    assert [listener.body(one) for one in (socket, events, soon)] == [b"last", b"4\r\nlast\r\n0\r\n\r\n", b"None"]
+    assert listener.ends == {socket: CUT, events: CUT, source: END, soon: END, never: CUT}
+    assert [listener.body(one) for one in (socket, source, soon)] == [b"last", b"4\r\nlast\r\n0\r\n\r\n", b"None"]
     assert (listener.output[never], crashes(cell)) == (b"", [])
 
 

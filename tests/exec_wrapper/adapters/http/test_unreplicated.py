@@ -121,7 +121,8 @@ def run_on(site, out, name, expression):
         "open(path, 'a+').write('b')",
         "libc.fopen(bytes(path), b'ab')",
         "(file := open(path, 'r+')).seek(1), file.write('b'), file.close()",
-        "os.pwrite(os.open(path, os.O_WRONLY), b'b', 1)",
+        "libc.fopen(bytes(path), b'a+')",
+        "os.pwrite(os.open(path, os.O_RDWR), b'b', 1)",
         "os.lseek(file := os.open(path, os.O_RDWR), 1, 0), os.sendfile(file, os.open(out / 'old', os.O_RDONLY), 0, 1)",
     ],
 )
@@ -139,6 +140,7 @@ def test_a_later_request_may_rewrite_a_cache_and_add_to_a_database_or_a_log(site
         "overwriting": "os.write(file := os.open(path, os.O_RDWR | os.O_CREAT), b'a'), os.write(file, b'b')",
         "locked": "path.exists() or path.write_text('a'), open(path, 'a').close()",
         "log.txt": "open(path, 'a').write('a')",
+        "server.out": "open(path, 'a').write('a')",
         "rows.sqlite": insert,
     }.items():
         for _ in range(2):
