@@ -241,7 +241,8 @@ def _verdict(before: Result, after: Result, settings: Sequence[Setting], targets
 
 def _failure(before: Result, after: Result, pairs: Sequence[tuple[Outcome, Outcome]]) -> str:
     for old, new in pairs:
-        if old.status < 400 and old.status != new.status and {old.status, new.status} != {200, 304}:
+        is_other = old.is_asked and old.status != new.status and {old.status, new.status} != {200, 304}
+        if old.status < 400 and is_other:
             return f"request {old.number} gets status {new.status} instead of {old.status}"
     has_failed = len(pairs) < len(before.outcomes) or after.failure_count > before.failure_count
     return "more requests fail" if has_failed else ""

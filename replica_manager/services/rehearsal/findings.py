@@ -53,6 +53,7 @@ class Cause(Enum):
     UNCONFIRMED = "not-confirmed"
     REFUSED_WRITE = "refused-write"
     DAEMON = "daemon-cannot-run"
+    STREAM = "refused-stream"
 
     @property
     def explanation(self) -> Explanation:
@@ -113,6 +114,11 @@ _EXPLANATIONS = {
     ),
     Cause.DAEMON: Explanation(
         "a background process does not do its work in a cell", "See docs/reference/background.md#what-cannot-run."
+    ),
+    Cause.STREAM: Explanation(
+        "only a kept server with threads or an event loop has WebSockets and event streams",
+        f"{_KEEP} For PHP and other presets with one worker, that is not enough. "
+        "If the site works without the stream, list it under `refuse`.",
     ),
     Cause.UNCAPTURED: Explanation(
         "the state changed, but no update contains the change",
@@ -286,6 +292,8 @@ class Outcome(NamedTuple):
     has_written: bool
     wording: bytes = b""
     """A digest of the reply's body, which ignores generated tokens, numbers and the order of the words."""
+    is_asked: bool = True
+    """False if no client has asked for a reply or a change: for a kept server's run, or a long poll without a reply."""
 
     @property
     def is_safe(self) -> bool:
@@ -295,7 +303,7 @@ class Outcome(NamedTuple):
     @property
     def is_change(self) -> bool:
         """Whether the client has asked for a change, and the service has accepted it."""
-        return not self.is_safe and self.status < 400
+        return self.is_asked and not self.is_safe and self.status < 400
 
 
 @dataclass
@@ -369,12 +377,15 @@ class Result:
     def doubts(self) -> list[str]:
         """Why the service is not shown to be ready, apart from divergences and an early stop."""
         causes = {warning.cause for warning in self.warnings}
-        unsafe = [outcome for outcome in self.outcomes if not outcome.is_safe]
+        asked = [outcome for outcome in self.outcomes if outcome.is_asked]
+        unsafe = [outcome for outcome in asked if not outcome.is_safe]
         doubts = []
         if self.failure_count:
             doubts.append(f"{self.failure_count} of the requests failed with a server error.")
         elif causes & {Cause.FAILED_REQUEST, Cause.UNFINISHED}:
             doubts.append("SPARE had to undo a request.")
+        if Cause.STREAM in causes:
+            doubts.append("A WebSocket or an event stream was refused.")
         if Cause.WARM_UP in causes:
             doubts.append("The warm-up failed.")
         if Cause.DAEMON in causes:
@@ -385,7 +396,7 @@ class Result:
             doubts.append("The server is not shown to be replaceable.")
         if Cause.COVERAGE in causes:
             doubts.append("The replay got other statuses than the recorded session.")
-        if self.is_complete and not any(outcome.status < 300 or outcome.is_change for outcome in self.outcomes):
+        if self.is_complete and not any(outcome.status < 300 or outcome.is_change for outcome in asked):
             doubts.append("No client's request succeeded.")
         if unsafe and not any(outcome.is_change for outcome in unsafe):
             doubts.append("The service refused every request for a change.")

@@ -24,7 +24,7 @@ _DROPPED_HEADERS: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "accept-encoding"}
     | {"x-forwarded-for", "x-forwarded-proto"}
 )
-_FIELD: Final = r"[\w-]{0,40}(?:token|nonce|csrf|sectok)[\w-]{0,40}"
+_FIELD: Final = r"[\w-]{0,40}(?:token|nonce|csrf|sectok)[\w-]{0,40}|sid"
 _TOKEN: Final = re.compile(
     rf"""\b({_FIELD})(?:["'][^<>]{{0,200}}?\b(?:value|content)=["']|["']?\s?[=:(]\s?["']?)([\w+/\\.-]{{8,}})""".encode(),
     re.IGNORECASE,
@@ -96,10 +96,13 @@ def read_har(path: Path) -> list[Entry]:
 
 
 def replay_har(browser: Browser, entries: list[Entry]) -> list[str]:
-    """Send the requests; return a line for each one whose status differs from the recorded one."""
+    """Send the requests; return a line for each one whose status differs from the recorded one.
+
+    A long poll may wait for a later request. It is then given up, and what follows on its path cannot be as recorded.
+    """
     first = urlsplit(entries[0].request.url)
     replacements = {f"{first.scheme}://{first.netloc}": browser.origin}
-    mismatches = []
+    mismatches, polled = [], set()
     for entry in entries:
         request, url = entry.request, urlsplit(entry.request.url)
         target = _replace((url.path or "/") + ("?" + url.query if url.query else ""), replacements)
@@ -107,7 +110,9 @@ def replay_har(browser: Browser, entries: list[Entry]) -> list[str]:
         body = _replace(_body(request), replacements).encode(errors="replace")
         reply = browser.request(request.method, target, headers, body)
         replacements |= _pair_tokens(_content(entry.response.content), reply.body)
-        if entry.response.status not in (0, 304, reply.status) and reply.status != 304:
+        if not reply.status:
+            polled.add(url.path)
+        if entry.response.status not in (0, 304, reply.status) and reply.status != 304 and url.path not in polled:
             mismatches.append(f"{request.method} {url.path}: {reply.status} instead of {entry.response.status}")
     return mismatches
 

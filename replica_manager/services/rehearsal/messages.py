@@ -5,9 +5,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.http_messages import ERROR_HEADER
 from exec_wrapper.protocol.operator_requests import PREFIX, decode_operator_request
 
+VISIT: Final = "messages on streams"
+"""The line of a listener's visit."""
 _REQUEST_LINE_BYTES_MAX: Final = 2000
 _BODY_BYTES_MAX: Final = 64 << 20
 _GZIP: Final = 16 + zlib.MAX_WBITS
@@ -57,6 +60,8 @@ def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]],
 
 def request_line(payload: bytes) -> str:
     """Return a request's method and target, or a job's name. Headers and body are omitted: they may hold passwords."""
+    if payload.startswith(streams.PREFIX):
+        return VISIT
     if payload.startswith(PREFIX) and (request := decode_operator_request(payload)):
         return printable(f"{request.kind} {request.name}".encode())
     line = payload[:_REQUEST_LINE_BYTES_MAX].partition(b"\r\n")[0]

@@ -5,7 +5,8 @@ from collections.abc import Iterable
 from pathlib import PurePosixPath
 from typing import Final
 
-from exec_wrapper.protocol.description import CONTAINER_ROOT, StoreSpec
+from exec_wrapper.protocol import streams
+from exec_wrapper.protocol.description import CONTAINER_ROOT, OUTSIDE_STORE, StoreSpec
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from exec_wrapper.stores.files.names import cache_directory, is_database, is_disposable
 from exec_wrapper.stores.files.selection import Selection
@@ -25,6 +26,11 @@ def inner(text: str) -> str:
 def generalize(text: str) -> str:
     """Replace numbers and generated names by `*`."""
     return _VARYING.sub("*", text)
+
+
+def place_of(label: str) -> str:
+    """Return where a difference in an update is. Output that waits for a visit is a part of a reply."""
+    return BODY if label.startswith(f"{OUTSIDE_STORE}: file {streams.KEY}") else label
 
 
 def counted_stores(stores: Iterable[StoreSpec]) -> list[str]:

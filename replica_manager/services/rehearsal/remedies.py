@@ -233,7 +233,7 @@ def _one_worker(service: ServiceDescription) -> Iterator[Setting]:
 
 def _keeping(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
     """Propose a kept server. Its memory and its clock are the same on all replicas, and all its writes are kept."""
-    if finding.cause in (*_HISTORY, *_LASTING, Cause.RANDOM) and not service.is_kept:
+    if finding.cause in (*_HISTORY, *_LASTING, Cause.RANDOM, Cause.STREAM) and not service.is_kept:
         removed = [Setting(("reads",), None)] if service.reads else []
         yield Remedy((Setting(("server",), "kept"), *removed), _Rank.KEPT, _KEPT_COST)
 

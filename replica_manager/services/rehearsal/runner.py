@@ -14,6 +14,9 @@ With live traffic, a further instance repeats each request at once, so that a di
 
 The messages that answer a request's calls, empty the outbox and run jobs are requests too, and are compared likewise.
 
+So are a listener's visits. For a request without a listener's tag, the rehearsal is the listener: it takes the reply
+from the stream, and hangs up if that has no end.
+
 An instance that diverges is reset to the warm instance's state, so that one cause is not reported again for every later
 request. A kept server would not survive that, so it goes on with its own state.
 If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
@@ -38,10 +41,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.description import KEEPS_SERVER_VARIABLE, NO_READS_VARIABLE, OUTSIDE_STORE, Description
-from exec_wrapper.protocol.http_messages import WORK_NOT_FINISHED
+from exec_wrapper.protocol.http_messages import WORK_NOT_FINISHED, find_refusal, parse_request
 from exec_wrapper.protocol.image_interface import GUARD_VARIABLE
-from exec_wrapper.protocol.operator_requests import JOB, SERVER, OperatorRequest
+from exec_wrapper.protocol.operator_requests import JOB, PREFIX, SERVER, OperatorRequest
 from exec_wrapper.protocol.outside_messages import DAEMON
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
@@ -54,6 +58,8 @@ from exec_wrapper.protocol.wire import (
 )
 from exec_wrapper.stores.files.names import is_disposable
 from exec_wrapper.stores.service_encoding import split_update
+from replica_manager.intake.http_replies import error_reply
+from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
@@ -83,13 +89,21 @@ from replica_manager.services.rehearsal.findings import (
     grouped,
     refusal_hint,
 )
-from replica_manager.services.rehearsal.messages import Reply, encode_request, printable, request_line, split_reply
+from replica_manager.services.rehearsal.messages import (
+    VISIT,
+    Reply,
+    encode_request,
+    printable,
+    request_line,
+    split_reply,
+)
 from replica_manager.services.rehearsal.outside import CannedGateway
 from replica_manager.services.rehearsal.progress import Progress
 from replica_manager.services.rehearsal.replica import Execution, Replica, Request, Transcript
 from replica_manager.services.rehearsal.report import announcement
 from replica_manager.services.rehearsal.server_runs import DAY_OF_PAUSES_S, START_S, ServerRuns
 from replica_manager.services.rehearsal.session import Session, outcome_of
+from replica_manager.services.rehearsal.streamed_replies import StreamedReplies, fetch_reply, tag_of, untagged
 
 WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
 DIVERGENCES_MAX: Final = 20
@@ -121,6 +135,8 @@ _AT_STOP: Final = "because the server was stopping"
 """Ends the notice about a call that only the rehearsal's own stop has prevented."""
 _PAGES_MAX: Final = 8
 """This many of the last pages are requested again before and after a kept server's restart."""
+_NO_WEBSOCKET: Final = error_reply(501, 'a WebSocket needs server = "kept"', is_last=True)
+_SERVER_RUN: Final = f"{JOB} {SERVER}"
 
 
 class InitialState(NamedTuple):
@@ -220,6 +236,10 @@ class Rehearsal:
         """Whether the guard has refused a write of the request that was last replayed."""
         self._undone: set[str] = set()
         """The lines of the requests that the adapter has answered with a server error."""
+        self._streamed = StreamedReplies[int]()
+        """Its labels are the indexes of the outcomes."""
+        self.on_ring: Callable[[str], None] = lambda _: None
+        """Gets the warm instance's rings."""
 
     def run(self, traffic: Callable[[Rehearsal], object], state: InitialState | None = None) -> Result:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
@@ -246,6 +266,11 @@ class Rehearsal:
         """What `run` returns, or has found before it was interrupted."""
         return self._result
 
+    @property
+    def position(self) -> int:
+        """The number of the last request."""
+        return self._transcript.cursor - 1
+
     def _run_stages(self, traffic: Callable[[Rehearsal], object], state: InitialState | None) -> None:
         with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
             self._transcript = Transcript(Path(directory))
@@ -261,23 +286,32 @@ class Rehearsal:
             self._find_causes()
 
     def send(self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None) -> bytes:
-        """Execute a request on the warm instance, and return the reply. The default time and seed are as in a cell."""
+        """Execute a request on the warm instance, and return the reply. The default time and seed are as in a cell.
+
+        The reply is empty if the request has no tag and is a long poll.
+        """
         line = request_line(payload)
-        if line != f"{JOB} {SERVER}":  # A cell's recording has the runs that have started its server.
+        if line != _SERVER_RUN:  # A cell's recording has the runs that have started its server.
             self._start_server(timestamp_us)
+        if not self.description.keeps_server:
+            payload = untagged(payload)
         self._timestamp_us = timestamp_us or self._now_us()
-        write_count, number = self._result.write_count, self._transcript.cursor
+        write_count, own_count = self._result.write_count, self._result.own_write_count
+        number = self._transcript.cursor
         self._step, self._seed = self._step + 1, seed or secrets.token_bytes(SEED_BYTES)
         context = self._timestamp_us, self._seed
-        reply = self._serve(line, payload)
+        is_run = self.description.keeps_server and line in (_SERVER_RUN, VISIT)
+        reply = self._pass_run(line, payload) if is_run else self._execute_request(line, payload)
         has_written = self._result.write_count > write_count
-        self._result.outcomes.append(outcome := outcome_of(number, line, reply, has_written))
-        if outcome.is_safe and outcome.status == 200 and not has_written:
+        outcome = outcome_of(number, line, reply, has_written)
+        self._result.outcomes.append(outcome._replace(is_asked=is_run and has_written))
+        self._note_replies(payload, reply)
+        if outcome.is_safe and outcome.status == 200 and not (has_written or _is_stream(reply)):
             self._pages.pop(line, None)
-            self._pages[line] = payload
+            self._pages[line] = untagged(payload)
         if self._is_recording:
             self._session.append(payload, *context, reply)
-        if self.description.workers and has_written:
+        if self.description.workers and (has_written or self._result.own_write_count > own_count):
             self._run_jobs()
         if self._has_daemons and has_written:
             if any(start < self._transcript.snapshot_cursors[-1] for start in self._starts.values()):
@@ -311,20 +345,73 @@ class Rehearsal:
 
     # ── the requests of the warm instance ──
 
-    def _serve(self, line: str, payload: bytes) -> bytes:
-        """Execute a client's request or a job, and count it."""
-        number = self._transcript.cursor
-        reply, has_written = self._complete(line, payload)
-        self._result.record_status(split_reply(reply).status, line)
+    def _execute_request(self, line: str, payload: bytes) -> bytes:
+        request = None if self._has_streams else parse_request(payload)
+        if request and request.wants_websocket and not find_refusal(self.description.refusals, request):
+            self.warn(Cause.STREAM, "a client has asked for a WebSocket", self._transcript.cursor, line)
+            if not self.description.keeps_server:
+                self._count(line, has_written=False)
+                return _NO_WEBSOCKET
+        reply, has_written = self._fetch(line, payload)
+        self._count(line, has_written)
+        return reply
+
+    def _pass_run(self, line: str, payload: bytes) -> bytes:
+        """Execute a visit, or a kept server's run from a recording. Only a client's message counts as a request."""
+        number, visit = self._transcript.cursor, streams.decode_visit(payload)
+        reply, has_written = self._complete(line, payload, is_server_run=True)
+        if visit and any(event.kind == streams.DATA for event in streams.events_in(visit.events)):
+            self._count("WebSocket", has_written)
+            if has_written:
+                self._show(number, line, "changed the state")
+        else:
+            self._result.own_write_count += has_written
+        return reply
+
+    def _count(self, line: str, has_written: bool) -> None:
         self._result.request_count += 1
         self._result.write_count += has_written
         method = line.partition(" ")[0]
         self._result.methods[method] = self._result.methods.get(method, 0) + 1
+
+    def _note_replies(self, payload: bytes, reply: bytes) -> None:
+        """Record the replies that clients have got in the last step."""
+        outcomes = self._result.outcomes
+        for index, whole in self._streamed.take(len(outcomes) - 1, payload, reply):
+            number, line, _, has_written, *_ = outcomes[index]
+            if whole and line != _SERVER_RUN:
+                outcomes[index] = outcome = outcome_of(number, line, whole, has_written)
+                self._result.record_status(outcome.status, line)
+                self._show(number, line, f"{outcome.status}{', changed the state' if has_written else ''}")
+
+    def _show(self, number: int, line: str, result: str) -> None:
         if self._is_listening:
-            half, writes = _LIVE_LINE_CHARACTERS // 2, ", changed the state" if has_written else ""
+            half = _LIVE_LINE_CHARACTERS // 2
             line = line if len(line) <= _LIVE_LINE_CHARACTERS else f"{line[:half]}...{line[3 - half :]}"
-            self._report(f"{number}: {line}: {split_reply(reply).status}{writes}")
+            self._report(f"{number}: {line}: {result}")
+
+    def _serve(self, line: str, payload: bytes) -> bytes:
+        """Execute a job, and count it."""
+        number = self._transcript.cursor
+        reply, has_written = self._complete(line, payload)
+        self._count(line, has_written)
+        self._result.record_status(status := split_reply(reply).status, line)
+        self._show(number, line, f"{status}{', changed the state' if has_written else ''}")
         return reply
+
+    def _fetch(self, line: str, payload: bytes) -> tuple[bytes, bool]:
+        """Like `_complete`, but a request without a tag may become a stream too. Its reply is then taken from there."""
+        is_taggable = len(payload) + streams.TAG_BYTES <= LARGE_BYTES and not payload.startswith(PREFIX)
+        if not (self.description.keeps_server and is_taggable) or tag_of(payload):
+            return self._complete(line, payload)
+        writes = []
+
+        def order(request: bytes) -> bytes:
+            reply, has_written = self._complete(line, request, is_server_run=request.startswith(streams.PREFIX))
+            writes.append(has_written)
+            return reply
+
+        return fetch_reply(payload, self._transcript.cursor, order, self._pass_time), any(writes)
 
     def _complete(self, line: str, payload: bytes, is_server_run: bool = False) -> tuple[bytes, bool]:
         """Execute a request with its calls. Return its reply, and whether it has changed the service's stores."""
@@ -360,6 +447,10 @@ class Rehearsal:
                 reply = self._serve(f"worker {worker}", self._gateway.job(worker, token)(self._timestamp_us))
                 if split_reply(reply).status != 200:  # The job was undone, and would block its queue.
                     self._order_next(self._gateway.job(worker, token, "the job has failed in a rehearsal"))
+
+    @property
+    def _has_streams(self) -> bool:
+        return self.description.keeps_server and not self.description.has_one_worker
 
     @property
     def _has_daemons(self) -> bool:
@@ -466,7 +557,7 @@ class Rehearsal:
     def _visit(self, line: str, payload: bytes) -> tuple[int, bytes]:
         """Return the status and the wording of a page. A page that chooses at random gets the same seed each time."""
         self._timestamp_us, self._seed = self._timestamp_us + 1, hashlib.sha256(payload).digest()
-        outcome = outcome_of(0, line, self._complete(line, payload)[0], False)
+        outcome = outcome_of(0, line, self._fetch(line, payload)[0], False)
         return outcome.status, outcome.wording
 
     # ── the instances ──
@@ -660,6 +751,8 @@ class Rehearsal:
                 self._warn_of_refusal(places.inner(notice.text), number)
             elif notice.kind == BACKGROUND_SKIPPED and replica is self._warm and not notice.text.endswith(_AT_STOP):
                 self.warn(Cause.DAEMON, notice.text, *self._origin)
+            elif notice.kind == streams.RING and replica is self._warm:
+                self.on_ring(notice.text)
             elif notice.kind == UNLISTED_CALL and replica is self._warm:
                 self._gateway.note_call(notice.text, self._origin[0])
         # A later warm-up, with the state that was given, overrides that of the start.
@@ -701,7 +794,8 @@ class Rehearsal:
         actual = self._execute(replica, number, request)
         differences = compare_replies(expected.reply, actual.reply)
         if has_other_update := actual.update != expected.update:
-            differences += replica.compare_updates(expected.update, actual.update)
+            changes = replica.compare_updates(expected.update, actual.update)
+            differences += [change._replace(place=places.place_of(change.place)) for change in changes]
         if self._is_refused:
             differences = []
         elif (reply := split_reply(actual.reply)).is_failure and not split_reply(expected.reply).is_failure:
@@ -835,7 +929,16 @@ class Rehearsal:
     def _warn_of_failure(self, replica: Replica, number: int, reply: Reply) -> None:
         number, request = self._origins[number]
         cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
-        self.warn(cause, replica.cause_of_failure(reply) + refusal_hint(request, reply.errors), number, request)
+        evidence = replica.cause_of_failure(reply) + refusal_hint(request, reply.errors)
+        if not self._has_streams and "endless-reply" in reply.errors:
+            cause = Cause.STREAM
+        elif not self.description.keeps_server and "service-timeout" in reply.errors:
+            evidence += '; a long poll needs server = "kept"'
+        self.warn(cause, evidence, number, request)
+
+
+def _is_stream(reply: bytes) -> bool:
+    return bool(streams.token_in(reply)) or "text/event-stream" in "".join(split_reply(reply).headers("content-type"))
 
 
 def _is_repetition(known: Finding, finding: Finding) -> bool:

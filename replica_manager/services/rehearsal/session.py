@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from replica_manager.services.rehearsal.findings import Outcome
-from replica_manager.services.rehearsal.messages import Reply, split_reply
+from replica_manager.services.rehearsal.messages import VISIT, Reply, request_line, split_reply
+from replica_manager.services.rehearsal.streamed_replies import RepeatedReplies
 
 TOKEN: Final = re.compile(rb"(?<![\w-])(?=[A-Za-z_-]*\d|[\w-]{20})[\w-]{12,}")
 """Matches what is probably a generated value, such as a session id or a memory address."""
@@ -31,16 +32,18 @@ class Session:
         """Send the requests again. If the service now issues other cookies or tokens, later requests carry those."""
         cookies: dict[bytes, bytes] = {}
         tokens: dict[bytes, bytes] = {}
+        replies = RepeatedReplies()
         for index, context in enumerate(self._contexts):
-            payload = _renew((self._directory / f"{index}.request").read_bytes(), cookies, tokens)
-            old = split_reply((self._directory / f"{index}.reply").read_bytes())
-            new = split_reply(send(payload, *context)[:_EXAMINED_BYTES])
-            issued = _cookies(new)
-            cookies |= {pair: issued[name] for name, pair in _cookies(old).items() if name in issued}
-            # Pair the old and the new tokens by their order, in the head and in the body.
-            for first, second in (map(_tokens, pair) for pair in ((old.head, new.head), (old.body, new.body))):
-                pairs = zip(first, second, strict=True) if len(first) == len(second) else ()
-                tokens |= {was: now for was, now in pairs if was != now and len(was) == len(now)}
+            payload, reply = ((self._directory / f"{index}.{kind}").read_bytes() for kind in ("request", "reply"))
+            payload = payload if request_line(payload) == VISIT else _renew(payload, cookies, tokens)
+            for _, *both in replies.take(index, payload, reply, send(payload, *context)[:_EXAMINED_BYTES]):
+                old, new = map(split_reply, both)
+                issued = _cookies(new)
+                cookies |= {pair: issued[name] for name, pair in _cookies(old).items() if name in issued}
+                # Pair the old and the new tokens by their order, in the head and in the body.
+                for first, second in (map(_tokens, pair) for pair in ((old.head, new.head), (old.body, new.body))):
+                    pairs = zip(first, second, strict=True) if len(first) == len(second) else ()
+                    tokens |= {was: now for was, now in pairs if was != now and len(was) == len(now)}
 
 
 def outcome_of(number: int, request: str, data: bytes, has_written: bool) -> Outcome:

@@ -1,32 +1,22 @@
 """The traffic sources that the command line selects: a recording, a HAR file, clients and a crawl, in this order."""
 
-import selectors
-import signal
-import socket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Final
 
 from exec_wrapper.protocol.outside_messages import MESSAGE_START, read_status
-from replica_manager.intake.forwarding import ForwardedHeaders, Origin, parse_ip
-from replica_manager.intake.http_framing import HttpFramer
-from replica_manager.intake.http_head import HttpRejected
-from replica_manager.intake.http_replies import ends_connection, error_reply
+from exec_wrapper.protocol.streams import decode_visit, decode_visited
 from replica_manager.protocol.addresses import Address
 from replica_manager.records.recording.file import Recording
-from replica_manager.records.recording.format import MalformedRecording
+from replica_manager.records.recording.format import MalformedRecording, RecordedRequest
 from replica_manager.services.errors import ServiceError
 from replica_manager.services.rehearsal.browser import Browser, crawl
 from replica_manager.services.rehearsal.findings import Cause
 from replica_manager.services.rehearsal.har import read_har, replay_har
+from replica_manager.services.rehearsal.listening import listen_at, serve
 from replica_manager.services.rehearsal.messages import request_line, split_reply
 from replica_manager.services.rehearsal.runner import Rehearsal
-from replica_manager.system.tcp import family_of
-
-REQUEST_BYTES_MAX: Final = 64 << 20
-_SEND_TIMEOUT_S: Final = 60.0
-_READ_BYTES: Final = 1 << 18
+from replica_manager.services.rehearsal.streamed_replies import RepeatedReplies
 
 
 class Traffic:
@@ -61,8 +51,8 @@ class Traffic:
             rehearsal.warn(Cause.COVERAGE, evidence)
         if self._address is not None and self._listener is not None:
             with rehearsal.comparing_live():
-                rehearsal.tell(f"use the service at http://{self._address.text}/, then press Ctrl-C")
-                serve(self._listener, rehearsal.send)
+                invitation = f"use the service at http://{self._address.text}/, then press Ctrl-C"
+                serve(self._listener, rehearsal, partial(rehearsal.tell, invitation))
                 rehearsal.tell("comparing your requests on further instances; Ctrl-C stops early, with a report")
         warm_up = [request.path for request in rehearsal.description.warm_up]
         crawl(browser, [*self._paths, "/", *warm_up, *browser.visited], self._crawl_count)
@@ -81,88 +71,22 @@ def _read_recording(path: Path) -> Recording:
 
 def _replay_recording(rehearsal: Rehearsal, recording: Recording) -> list[str]:
     """Send the requests with their recorded times and seeds, so that recorded sessions stay valid."""
-    mismatches = []
+    mismatches, replies, lines = [], RepeatedReplies(), {}
     for request in recording.requests():
         if request.payload.startswith(MESSAGE_START):  # The rehearsal has a gateway of its own.
             continue
-        status = split_reply(rehearsal.send(request.payload, request.timestamp_us, request.seed)).status
-        recorded = split_reply(request.reply).status
-        if status != recorded and read_status(request.reply) is None:
-            mismatches.append(f"{request_line(request.payload)}: {status} instead of {recorded}")
+        payload, lines[request.sequence] = as_executed(request), request_line(request.payload)
+        reply = rehearsal.send(payload, request.timestamp_us, request.seed)
+        for sequence, old, new in replies.take(request.sequence, payload, request.reply, reply):
+            recorded, status = split_reply(old).status, split_reply(new).status
+            if status != recorded and read_status(old) is None:
+                mismatches.append(f"{lines[sequence]}: {status} instead of {recorded}")
     return mismatches
 
 
-# -- real clients, whose requests are framed as in a cell ----------------------------------------------------
-
-
-def listen_at(address: Address) -> socket.socket:
-    """Return a listening socket.
-
-    Raises:
-        ServiceError: the address cannot be used.
-    """
-    try:
-        return socket.create_server(address, family=family_of(address.host))
-    except OSError as error:
-        raise ServiceError(f"Cannot listen at {address.text}: {error.strerror}.", "Name another address.") from error
-
-
-def serve(listener: socket.socket, send: Callable[[bytes], bytes]) -> None:
-    """Answer requests with `send`, one at a time, until the process gets SIGINT or SIGTERM."""
-    with selectors.DefaultSelector() as selector, _interruption() as interrupted:
-        selector.register(listener, selectors.EVENT_READ)
-        selector.register(interrupted, selectors.EVENT_READ)
-        try:
-            while interrupted not in (ready := {key.fileobj: key.data for key, _ in selector.select()}):
-                for connection, framer in ready.items():
-                    assert isinstance(connection, socket.socket)
-                    if connection is listener:
-                        _accept(listener, selector)
-                    elif not _answer(connection, framer, send):
-                        selector.unregister(connection)
-                        connection.close()
-        finally:
-            for key in selector.get_map().values():
-                assert isinstance(key.fileobj, socket.socket)
-                key.fileobj.close()
-
-
-def _accept(listener: socket.socket, selector: selectors.BaseSelector) -> None:
-    connection, (host, *_) = listener.accept()
-    connection.settimeout(_SEND_TIMEOUT_S)
-    framer = HttpFramer(REQUEST_BYTES_MAX, edit=ForwardedHeaders(Origin(parse_ip(host), False), ()))
-    selector.register(connection, selectors.EVENT_READ, framer)
-
-
-def _answer(connection: socket.socket, framer: HttpFramer, send: Callable[[bytes], bytes]) -> bool:
-    """Handle what a client has sent; return whether its connection stays open."""
-    try:
-        data = connection.recv(_READ_BYTES)
-        for request in framer.feed(data):
-            payload = bytes(request.raw)
-            connection.sendall(reply := send(payload))
-            if request.is_last or ends_connection(reply, is_head_request=payload.startswith(b"HEAD ")):
-                return False
-        if framer.wants_continue:
-            framer.wants_continue = False
-            connection.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
-    except HttpRejected as rejected:
-        with suppress(OSError):
-            connection.sendall(error_reply(rejected.status, rejected.reason, is_last=True))
-        return False
-    except ConnectionError, TimeoutError:
-        return False
-    return bool(data)
-
-
-@contextmanager
-def _interruption() -> Iterator[socket.socket]:
-    """Provide a socket that a signal makes readable, so that the current request is completed first."""
-    reader, writer = socket.socketpair()
-    former = {number: signal.signal(number, lambda *_: writer.send(b"!")) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        with reader, writer:
-            yield reader
-    finally:
-        for number, handler in former.items():
-            signal.signal(number, handler)
+def as_executed(request: RecordedRequest) -> bytes:
+    """Remove the input that a hold has kept out of a visit. The next visit has it again."""
+    visit = decode_visit(request.payload)
+    if visit and (visited := decode_visited(request.reply)) and not visited.has_taken_input:
+        return visit._replace(events=b"").encode()
+    return request.payload

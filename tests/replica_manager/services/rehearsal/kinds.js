@@ -18,4 +18,14 @@ const pages = {
   "/upload": () => fs.writeFileSync("/srv/files/new", "content"),
   "/call": () => void setTimeout(() => require("http").get("http://feed.test/news", () => note("news")), 2000),
 };
-require("http").createServer((request, reply) => reply.end(String(pages[request.url]?.()))).listen(process.env.PORT, "127.0.0.1");
+const events = (reply) => reply.writeHead(200, { "Content-Type": "text/event-stream" });
+const streams = {
+  "/events": (reply) => events(reply).write("data: first\n\n"),
+  "/events-uuid": (reply) => events(reply).write(fs.readFileSync("/proc/sys/kernel/random/uuid")),
+  "/poll": (reply) => reply.on("close", () => calls++),
+  "/slow": (reply) => (reply.write("sl"), setTimeout(() => reply.end(note("slow") ?? "ow"), 3000)),
+  "/slow-error": (reply) => setTimeout(() => reply.writeHead(500).end(), 300),
+};
+require("http")
+  .createServer((request, reply) => streams[request.url]?.(reply) ?? reply.end(String(pages[request.url]?.())))
+  .listen(process.env.PORT, "127.0.0.1");

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.services.instance import Instance
-from replica_manager.services.rehearsal.findings import Finding, Result
+from replica_manager.services.rehearsal.findings import Finding, Result, grouped
 from replica_manager.services.rehearsal.messages import encode_request, split_reply
 from replica_manager.services.rehearsal.outside import CannedGateway
 from replica_manager.services.rehearsal.report import render_text, to_document
@@ -92,3 +92,21 @@ def test_a_request_that_a_cell_would_refuse_is_reported(rehearse: Rehearse, kind
     result, _ = rehearse(kind, f"/write {path}")
     assert shown(result.problems) == [("refused-write", f"GET {path}")]
     assert (result.warnings[0].unlisted_data, result.is_ready) == ([f"/srv/files/{file}"], False)
+
+
+def test_the_streams_of_a_kept_server_are_no_faults(rehearse: Rehearse) -> None:
+    result, replies = rehearse("kept", "/events /poll /slow /count")  # The end of the poll counts too.
+    assert (replies, result.problems, result.is_ready) == ([b"data: first\n\n", b"", b"slow", b"2"], [], True)
+    assert (result.methods, result.statuses, result.write_count) == ({"GET": 5}, {200: 4}, 1)
+
+
+def test_what_comes_on_a_stream_is_compared_and_counted(rehearse: Rehearse) -> None:
+    result, _ = rehearse("kept", "/write /events-uuid /slow-error")
+    assert shown(grouped(result.divergences)) == [("randomness", "GET /events-uuid")]
+    assert result.error_requests == {500: ["GET /slow-error"]}
+
+
+def test_a_stream_of_a_replaceable_server_is_refused_with_advice(rehearse: Rehearse) -> None:
+    result, _ = rehearse("replaceable", "/write /events")
+    assert (shown(result.problems), result.is_ready) == ([("refused-stream", "GET /events")], False)
+    assert 'server = "kept"' in result.warnings[0].cause.explanation.remedy

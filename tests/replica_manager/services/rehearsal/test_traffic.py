@@ -66,3 +66,14 @@ def test_a_bad_har_file_is_named(tmp_path: Path, text: str) -> None:
     (tmp_path / "bad.har").write_text(text)
     with pytest.raises(ServiceError, match=r"bad\.har"):
         read_har(tmp_path / "bad.har")
+
+
+def test_a_long_poll_of_a_har_file_is_no_mismatch(tmp_path: Path) -> None:
+    urls = ["/io", "/io?sid=recorded-id", "/io?sid=recorded-id&t=2", "/other"]
+    response = {"status": 200, "content": {"text": '{"sid":"recorded-id"}'}}
+    entries = [{"request": {"method": "GET", "url": f"http://old.test{url}"}, "response": response} for url in urls]
+    (tmp_path / "har").write_text(json.dumps({"log": {"entries": entries}}))
+    replies = {b"/io": b'HTTP/1.1 200 OK\r\n\r\n{"sid":"replayed-id"}', b"/io?sid=replayed-id": b""}
+    description = Description("site", "unix:/run/site", host="site.test")
+    browser = Browser(lambda payload: replies.get(payload.split()[1], b"HTTP/1.1 400 No\r\n\r\n"), description)
+    assert replay_har(browser, read_har(tmp_path / "har")) == ["GET /other: 400 instead of 200"]
