@@ -69,7 +69,9 @@ class KeptDaemon:
         root = upkeep.description.container.root if upkeep.description.container else ""
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
-        self._supervisor = Supervisor(program, self._shim.daemon_clocks, skipped_ids, paths)
+        address = upkeep.description.http_address if upkeep.description.keeps_server else ""
+        port = int(address.rpartition(":")[2]) if address.startswith("tcp:") else 0
+        self._supervisor = Supervisor(program, self._shim.daemon_clocks, skipped_ids, paths, port)
         self._groups: list[Group] = []
         try:
             self._main = self.add(group, spawn)

@@ -73,10 +73,12 @@ class Supervisor:
         clocks: tuple[str, int, int],
         skipped_ids: int = 0,
         stores: Sequence[str] = (),
+        server_port: int = 0,
     ) -> None:
         """Start it. `clocks` are a file, and the offsets in it of the monotonic clock and of the wall clock.
 
         The first `skipped_ids` process ids stay unused, and `stores` are the paths at which points count.
+        `server_port` is the TCP port at which a kept server gets its clients.
 
         Raises:
             StartFailed: the image lacks the program.
@@ -84,7 +86,7 @@ class Supervisor:
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-            command = [program, *map(str, (other.fileno(), *clocks, skipped_ids)), *stores]
+            command = [program, *map(str, (other.fileno(), *clocks, skipped_ids, server_port)), *stores]
             try:
                 self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=2, pass_fds=[other.fileno()])
             except OSError as error:

@@ -1,6 +1,6 @@
 /* The supervisor gives programs a virtual clock. It uses ptrace and seccomp, so it needs nothing from their C library.
  *
- *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET SKIPPED_IDS STORE...
+ *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET SKIPPED_IDS SERVER_PORT STORE...
  *
  * CONTROL is the descriptor of a socket for commands; see __init__.py. The two clocks are words in the file PAGE, where
  * the shim reads them. A program that bypasses the shim gets them from the supervisor, and the shim's other answers too.
@@ -85,6 +85,7 @@ static struct shared_page *page;
 #include "parts/monitor.c"
 #include "parts/polls.c"
 #include "parts/waits.c"
+#include "parts/clients.c"
 #include "parts/turns.c"
 #include "parts/filter.c"
 #include "parts/events.c"

@@ -112,8 +112,8 @@ static void make_namespace(int skipped_count) {
 }
 
 int main(int count, char **arguments) {
-    if (count < 6) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET SKIPPED_IDS STORE...\n", stderr), 2;
-    control = atoi(arguments[1]), store_paths = arguments + 6;
+    if (count < 7) return fputs("spare-supervisor: too few arguments\n", stderr), 2;
+    control = atoi(arguments[1]), server_port = atoi(arguments[6]), store_paths = arguments + 7;
     int file = open(page_path = arguments[2], O_RDWR | O_CLOEXEC | O_NOFOLLOW);
     if (file < 0 || (page = mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) fail(page_path);
     close(file);

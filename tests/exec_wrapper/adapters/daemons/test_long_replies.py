@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from exec_wrapper.protocol.streams import DATA, Event
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
-from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post
+from tests.exec_wrapper.adapters.daemons.kept_cell import STREAM_SITE, Listener, ask, begin, post
 
 pytestmark = pytest.mark.slow
 
@@ -23,3 +24,15 @@ def test_the_kernel_takes_a_long_reply_at_once(cell: DaemonCell) -> None:
     reply = r"b'HTTP/1.1 200 OK\r\nContent-Length: 20000000\r\n\r\n' + bytes(20_000_000)"
     cell.decide(post(f"notes.append(self.request.send({reply}, {socket.MSG_DONTWAIT:d}))"))
     assert ask(cell, "notes[0]") > 20_000_000
+
+
+@pytest.mark.parametrize("calls_itself", [False, True])
+def test_writes_to_clients_cut_no_run_unless_the_server_may_be_its_own_client(cell: DaemonCell, calls_itself: bool):
+    begin(cell, codes=[OVER_TCP + STREAM_SITE] * 2, change=over_tcp)
+    listener = Listener(cell)
+    name = listener.open("ws(self, on_input=lambda data: [say(data) for _ in range(5000)])")
+    if calls_itself:
+        ask(cell, "__import__('socket').create_connection(sys.argv[1]).close()")
+    listener.visit()
+    listener.visit(Event(DATA, name, b"x"))
+    assert (len(listener.body(name)) < 5000) == calls_itself
