@@ -5,6 +5,7 @@ import itertools
 import random
 import ssl
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import httpx
@@ -56,6 +57,8 @@ class Crowd:
         self.connections: list[Connection] = []
         self.acknowledged: list[str] = []
         self.is_talking = True
+        self._floor = asyncio.Semaphore(2)
+        """A speaker keeps it until its messages are back, so that a slow machine gets fewer."""
 
     def clients(self, count: int) -> list:
         kinds = self._chance.choices([self._websocket, self._events, self._poll], [12, 7, 1], k=count)
@@ -63,12 +66,12 @@ class Crowd:
 
     async def _again(self, kind, chance: random.Random) -> None:
         pause_s = chance.choices([0, 0.3, float("inf")], [17, 2, 1])[0]
-        life_s = chance.choices([None, 8], [9, 1])[0]
+        life_s = chance.choices([None, 30], [9, 1])[0]
         while True:
             await asyncio.sleep(chance.uniform(0.1, 2))
             own: list[Connection] = []
             try:
-                async with asyncio.timeout(life_s and chance.uniform(0, life_s)):
+                async with asyncio.timeout(life_s and chance.uniform(0, life_s) * (chance.random() < 0.9) + 0.005):
                     await kind(chance.choice(self._urls), chance, pause_s, own)
             except TimeoutError:
                 continue
@@ -102,13 +105,15 @@ class Crowd:
 
     async def _talk(self, socket: ClientConnection, connection: Connection, chance: random.Random) -> None:
         while True:
-            await asyncio.sleep(chance.uniform(0, 120))
-            for _ in range(chance.choice([1, 1, 4]) * self.is_talking):
-                connection.sent.append(new_text(chance))
-                try:
-                    await socket.send(connection.sent[-1])
-                except _FAILURES:
-                    return
+            await asyncio.sleep(chance.uniform(0, 60 if connection.reads else 300))
+            async with self._floor:
+                texts = [new_text(chance) for _ in range(chance.choice([1, 1, 4]) * self.is_talking)]
+                with suppress(*_FAILURES):
+                    for text in texts:
+                        connection.sent.append(text)
+                        await socket.send(text)
+                while texts and connection.reads and texts[-1] not in connection.received:
+                    await asyncio.sleep(0.1)
 
     async def _events(self, url: str, chance: random.Random, pause_s: float, own: list[Connection]) -> None:
         async with http_client() as client, client.stream("GET", url + "/events") as reply:

@@ -436,11 +436,15 @@ class _Turn:
             self.records.delete(_NO_GATEWAY)
         remaining = self.all_parked()
         claimable = [parked for parked in remaining if parked.is_open(self.now_us)]
-        calls = [(parked.id, parked.step) for parked in claimable if self.now_us >= parked.since_us + HEAD_START_US]
+        calls = [(parked.id, parked.step) for parked in claimable if self._is_listed(parked)]
         workers = {parked.worker for parked in remaining}
         jobs = sorted(job for job in waiting_jobs(self.now_us).items() if job[0] not in workers)
         due = self.outbox.due(m.MAIL), self.outbox.due(m.DEFERRED)
         return m.Status(m.LISTED, body=m.pack(m.Listing(calls, *due, jobs)))
+
+    def _is_listed(self, parked: _Parked) -> bool:
+        has_no_client = parked.worker == SERVER and self.holder != parked.id
+        return has_no_client or self.now_us >= parked.since_us + HEAD_START_US
 
     def claim(self, parked: _Parked, message: m.Message) -> m.Status:
         """Decide on a claim (G4). Only a call's first claim moves the deadline, so no repetition prolongs a hold."""

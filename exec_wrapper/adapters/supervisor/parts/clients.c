@@ -4,7 +4,9 @@
  */
 
 #define KNOWN_SOCKETS 8192
+#define SENDS_PER_POINT 16 /* Some count like any other, so that a flood of messages is spread over several runs. */
 
+static unsigned client_send_count;
 static unsigned server_port; /* 0 if there is none, or if a supervised process may be one of its clients */
 
 static unsigned port_of(const struct sockaddr_in6 *address) {

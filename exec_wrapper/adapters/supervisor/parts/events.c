@@ -50,7 +50,7 @@ static bool on_call(struct thread *one) {
     if (one->id != asker) note_call(one);
     if (one->id != turn) return false;
     await_others(one);
-    if (sends_to_client(one)) return false;
+    if (sends_to_client(one) && ++client_send_count % SENDS_PER_POINT) return false;
     may_have_woken = is_exchanging(one) && !S_ISREG(used_file.st_mode), last_pipe = one->pipe;
     return stops_at_point(one) || (number == SYS_fcntl && ++one->lock_count >= LOCKS_MAX);
 }

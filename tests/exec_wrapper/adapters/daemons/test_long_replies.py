@@ -26,13 +26,15 @@ def test_the_kernel_takes_a_long_reply_at_once(cell: DaemonCell) -> None:
     assert ask(cell, "notes[0]") > 20_000_000
 
 
-@pytest.mark.parametrize("calls_itself", [False, True])
-def test_writes_to_clients_cut_no_run_unless_the_server_may_be_its_own_client(cell: DaemonCell, calls_itself: bool):
+@pytest.mark.parametrize(
+    ("count", "calls_itself", "is_cut"), [(2000, False, False), (2000, True, True), (20_000, False, True)]
+)
+def test_few_writes_to_clients_are_points_unless_the_server_may_be_its_own_client(cell, count, calls_itself, is_cut):
     begin(cell, codes=[OVER_TCP + STREAM_SITE] * 2, change=over_tcp)
     listener = Listener(cell)
-    name = listener.open("ws(self, on_input=lambda data: [say(data) for _ in range(5000)])")
+    name = listener.open(f"ws(self, on_input=lambda data: [say(data) for _ in range({count})])")
     if calls_itself:
         ask(cell, "__import__('socket').create_connection(sys.argv[1]).close()")
     listener.visit()
     listener.visit(Event(DATA, name, b"x"))
-    assert (len(listener.body(name)) < 5000) == calls_itself
+    assert (len(listener.body(name)) < count) == is_cut
