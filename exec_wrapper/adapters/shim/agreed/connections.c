@@ -50,6 +50,31 @@ static bool note_connection(const struct sockaddr *to, socklen_t size) {
 
 union internet_address { struct sockaddr any; struct sockaddr_in four; struct sockaddr_in6 six; };
 
+#define PORT_STREAM (UINT32_MAX - 2)
+#define FIRST_AGREED_PORT 61100 /* above the ports of lanes, and those that the kernel gives to clients */
+
+/* A program that asks for any port may store or show the one that it gets. Returns whether the socket is now bound. */
+static bool bind_to_agreed_port(int fd, union internet_address own, socklen_t size,
+                                int (*bind_to)(int, const struct sockaddr *, socklen_t)) {
+    int type = 0, reuses = 0, result = -1;
+    uint32_t start[16];
+    if (!in_request() || page->lane || (own.any.sa_family != AF_INET && own.any.sa_family != AF_INET6) || own.four.sin_port)
+        return false;
+    getsockopt(fd, SOL_SOCKET, SO_TYPE, &type, &(socklen_t){sizeof type});
+    getsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &reuses, &(socklen_t){sizeof reuses});
+    /* A closed connection would block its port for a minute of real time. With UDP, the option shares an open port. */
+    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){type == SOCK_STREAM}, sizeof(int));
+    random_block(PORT_STREAM, 0, 0, start);
+    /* The ports of a request are consecutive, since that option lets sockets share one until they listen. */
+    for (int tries = 0; result && (!tries || errno == EADDRINUSE) && tries < 1000; tries++) {
+        uint32_t number = start[0] + count(&page->draws[(program_hash() + PORT_STREAM) % STREAM_SLOTS]);
+        own.four.sin_port = htons(FIRST_AGREED_PORT + number % (65536 - FIRST_AGREED_PORT));
+        result = bind_to(fd, &own.any, size);
+    }
+    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &reuses, sizeof reuses);
+    return !result;
+}
+
 /* The adapter takes outside calls on ports 80 and 443 of one address, which keeps a server from binding all. */
 static bool narrow_to_loopback(union internet_address *own) {
     if (own->any.sa_family == AF_INET && !own->four.sin_addr.s_addr)

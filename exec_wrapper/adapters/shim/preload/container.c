@@ -90,19 +90,22 @@ static bool has_port(const struct sockaddr *address, socklen_t size, uint16_t po
 
 static uint16_t lane_port(void) { return page && page->lane ? htons(LANE_PORT_BASE + page->lane) : container.port; }
 
+static int really_bind(int fd, const struct sockaddr *address, socklen_t size) { return REAL(syscall)(SYS_bind, fd, address, size); }
+
 int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) __asm__("bind");
 int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) {
     if (container.kept.count) lift_uwsgi_limits();
-    if (!container.kept.count || !address || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
-        return REAL(syscall)(SYS_bind, fd, address, size);
+    if (!address || (address->sa_family != AF_INET && address->sa_family != AF_INET6)) return really_bind(fd, address, size);
     union internet_address own = {0};
     memcpy(&own, address, size = size < sizeof own ? size : sizeof own);
+    if (bind_to_agreed_port(fd, own, size, really_bind)) return 0;
+    if (!container.kept.count) return really_bind(fd, address, size);
     bool is_http = has_port(address, size, container.port);
     if (is_http) own.four.sin_port = lane_port();
     /* Docker gives each start a new network, without the closed connections of the last one. */
     if (is_http) setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int));
-    int result = REAL(syscall)(SYS_bind, fd, &own, size);
-    if (result && errno == EADDRINUSE && narrow_to_loopback(&own) && (result = REAL(syscall)(SYS_bind, fd, &own, size)))
+    int result = really_bind(fd, &own.any, size);
+    if (result && errno == EADDRINUSE && narrow_to_loopback(&own) && (result = really_bind(fd, &own.any, size)))
         errno = EADDRINUSE;
     if (!result && is_http && !page->lane) publish_launch();
     return result;

@@ -246,6 +246,16 @@ static void hide_client_port(uint64_t address) {
     write_memory(caller, address, &start, sizeof start);
 }
 
+static int really_bind(int file, const struct sockaddr *address, socklen_t size) { return bind(file, address, size); }
+
+static enum verdict begin_bind(struct user_regs_struct *call) {
+    union internet_address own = {0};
+    socklen_t size = (socklen_t)call->rdx < sizeof own ? call->rdx : sizeof own;
+    int file = read_memory(caller, call->rsi, &own, size) ? borrow(caller->process, call->rdi) : -1;
+    bool is_bound = file >= 0 && bind_to_agreed_port(file, own, size, really_bind);
+    return close(file), is_bound ? answer(call, 0) : AMENDED;
+}
+
 /* The caller's address is in use, which matters only if the adapter has a part of it. */
 static long bind_to_loopback(const struct user_regs_struct *call) {
     union internet_address own = {0};
@@ -287,6 +297,7 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
     case SYS_sysinfo:
         return in_request() && answer(call, write_memory(caller, call->rdi, &agreed_machine, offsetof(struct sysinfo, mem_unit) + 4));
     case SYS_getrusage: return in_request() && answer(call, write_memory(caller, call->rsi, (long[18]){0}, sizeof(long[18])));
+    case SYS_bind: return begin_bind(call);
     case SYS_connect:
         if (in_request() && (socklen_t)call->rdx <= sizeof to && read_memory(caller, call->rsi, &to, (socklen_t)call->rdx))
             note_connection((struct sockaddr *)&to, call->rdx);

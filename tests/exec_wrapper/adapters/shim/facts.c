@@ -2,6 +2,7 @@
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <fcntl.h>
+#include <netinet/in.h>
 #include <sched.h>
 #include <signal.h>
 #include <stdio.h>
@@ -91,6 +92,13 @@ static void show_files(void) {
     printf("\ninodes:%lu\n", inodes);
 }
 
+static int any_port(int type) {
+    struct sockaddr_in own = {AF_INET, 0, {htonl(INADDR_LOOPBACK)}};
+    int fd = socket(AF_INET, type, 0);
+    if (bind(fd, (void *)&own, sizeof own) || getsockname(fd, (void *)&own, &(socklen_t){sizeof own})) abort();
+    return ntohs(own.sin_port);
+}
+
 int main(void) {
     unsigned char data[100];
     struct timespec now;
@@ -106,6 +114,7 @@ int main(void) {
     sched_getaffinity(0, sizeof processors, &processors), printf("processors:%d\n", CPU_COUNT(&processors));
     sysinfo(&machine), printf("memory:%lu %ld\n", machine.totalram, machine.uptime);
     getrusage(RUSAGE_SELF, &usage), printf("usage:%ld\n", usage.ru_maxrss);
+    printf("ports:%d", any_port(SOCK_STREAM)), printf(" %d", any_port(SOCK_STREAM)), printf(" %d\n", any_port(SOCK_DGRAM));
     change_files(), show_files();
     printf("child:"), fflush(stdout);
     return execve("/bin/date", (char *[]){"date", "+%s", NULL}, (char *[]){NULL});

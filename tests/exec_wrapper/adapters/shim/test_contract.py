@@ -51,7 +51,8 @@ def test_both_ways_give_the_same_facts(shim_library: str, tmp_path: Path) -> Non
     assert shown["stat"] == shown["fstat"] == shown["fstatat"] == shown["through /proc"] != shown["lstat"]
     assert (shown["uname"], shown["processors"], shown["kill"]) == ("localhost 5.10.0", "1", "0")
     other = facts(shim_library, tmp_path, "-static", bytes(32))
-    assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom"}
+    assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom", "ports"}
+    assert len(set(shown["ports"].split())) == 3
 
 
 @pytest.mark.slow
