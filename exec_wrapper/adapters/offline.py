@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import cast
 
 from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
+from exec_wrapper.adapters.container.tree import Tree
+from exec_wrapper.adapters.cycle_counter import hide_cycle_counter
 from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, park, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.preparation import prepare_programs
@@ -83,6 +85,8 @@ def set_up(description: Description) -> Description:
             description = finish_tree(service.container, description, leftovers, lasting)
             remove_entry_file(description, "all")
         description = prepare_programs(description, go_servers, service.launcher.program)
+        if description.container:
+            hide_cycle_counter(Tree(description.container.root))
         _refuse_linked_files(description)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())
