@@ -1,0 +1,1 @@
+# The base has all files of the image, from Debian's packages.
