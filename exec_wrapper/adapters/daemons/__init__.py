@@ -6,5 +6,5 @@ not see on an ordinary server that is sometimes restarted.
 
 `rules` decides from replicated records whether a replica starts, continues or has lost a daemon, and does no I/O.
 `kept` is one daemon's processes, `runs` connects both to the adapter, and `parking` finds the daemons that a container
-starts by itself. The rules Z1 to Z9 are in docs/internals/rules/daemons.md.
+starts by itself. The rules Z1 to Z10 are in docs/internals/rules/daemons.md.
 """

@@ -2,7 +2,7 @@
 
 The replicated record `daemon.NAME` describes its present *life*, the time from a start to the end of its processes.
 The daemon is frozen except in a *run*, an ordered request. A run is *cut* once it has used its *budget* of *points*,
-the system calls that may begin a change of a store. The rules Z1 to Z9 are in docs/internals/rules/daemons.md.
+the system calls that may begin a change of a store. The rules Z1 to Z10 are in docs/internals/rules/daemons.md.
 """
 
 from collections.abc import Mapping
