@@ -16,6 +16,8 @@ _PORTS: Final = {
 }
 BY_PORT: Final = {port: name for name, ports in _PORTS.items() for port in ports}
 _BY_SCHEME: Final = {name.lower() + end: name for name in _PORTS for end in ("", "s")}
+OFF: Final = re.compile(r"(?i)|0|false|no|off|none|null|disabled?")
+"""The values that switch a feature off."""
 _BARE_TLS: Final = ("tls", "ssl")
 _ADDRESS: Final = re.compile(r"(?:([a-z0-9]+)://(?:[^/\s]*@)?)?([\w.-]+)(?::([0-9]{1,5}))?(?:[/,; ].*)?", re.I | re.S)
 _NAMES_A_SERVER: Final = re.compile(r"(?i)(host|hostname|server|addr|address|url|uri)s?$")
@@ -24,7 +26,7 @@ _SENDS_MAIL: Final = re.compile(r"(?i)smtp|(^|_)e?mail(er)?_|:(25|465|587)$")
 
 def needed_protocol(variable: str, value: str) -> tuple[str, str] | None:
     """Return the protocol and the host, if a variable names such a server."""
-    if not (address := _ADDRESS.fullmatch(value)):
+    if OFF.fullmatch(value) or not (address := _ADDRESS.fullmatch(value)):
         return None
     scheme, host, port = (address[1] or "").lower(), address[2], int(address[3] or 0)
     if scheme in _BY_SCHEME:

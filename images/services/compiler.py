@@ -456,6 +456,8 @@ def _environment(service: ServiceDescription) -> dict[str, str]:
         "STATE_DIRECTORIES": ":".join(service.state),
         "PYTHONDONTWRITEBYTECODE": "1",
     }
+    if any(worker.preset == "celery" for worker in service.worker):
+        environment["SPARE_CELERY_WORKER"] = "1"  # See _spare_celery.py.
     if outside.hosts(service, "https"):
         environment["NODE_EXTRA_CA_CERTS"] = outside.AUTHORITY_PATH
     if password := public_password(service.postgresql, service.container is not None):

@@ -9,7 +9,7 @@ from typing import AnyStr, Final, Literal, NamedTuple
 
 import msgspec
 
-from exec_wrapper.protocol.other_protocols import needed_protocol
+from exec_wrapper.protocol.other_protocols import OFF, needed_protocol
 from images.containers.cache import ContainerImage
 from images.containers.configuration import command_line
 from images.containers.tree import Tree
@@ -30,7 +30,6 @@ _TEXT_BYTES_MAX: Final = 256 << 10
 _CHUNK_BYTES: Final = 4 << 20
 _NAME_CHARACTERS_MAX: Final = 300
 """Bounds the time of a pattern. Longer variables and lines are cut, and longer paths lose their start."""
-_OFF: Final = re.compile(r"(?i)|0|false|no|off|none|null|disabled?")
 _PACKAGES: Final[dict[Source, tuple[str, re.Pattern[str]]]] = {
     "npm": ("the npm package", re.compile(r"/node_modules/((?:@[^/]+/)?[^/]+)/package\.json$")),
     "python": ("the Python package", re.compile(r"-packages/([\w.]+)(?:-[^/]*)?\.(?:dist|egg)-info(?:/[^/]+)?$")),
@@ -90,7 +89,7 @@ def description_facts(service: ServiceDescription, secrets: Path) -> Iterator[Fa
 
 def _variables(source: Source, variables: Mapping[str, str], noun: str) -> Iterator[Fact]:
     for name, value in variables.items():
-        if re.fullmatch(r"[\w.-]{1,100}", name) and not _OFF.fullmatch(value):
+        if re.fullmatch(r"[\w.-]{1,100}", name) and not OFF.fullmatch(value):
             yield Fact(source, f"{name}={value[:_NAME_CHARACTERS_MAX]}", f"{noun} {name}")
             protocol, host = needed_protocol(name, value[:_NAME_CHARACTERS_MAX]) or ("", "")
             if "." in host and not host.startswith(("127.", "0.")):

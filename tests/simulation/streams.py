@@ -194,11 +194,11 @@ class Simulation:
         return http.canonical_reply(reply, b"GET", context.timestamp_us, 1 << 20)
 
     def _run(self, leases: Leases, work: Callable[[Leases], None] | None, visit: streams.Visit | None) -> None:
-        self._table.drop_orphans(leases)
+        self._table.drop_orphans(leases, 1)
         if work:
             work(leases)
         if visit:
-            self._table.take_input(visit, refuses_writes=False)
+            self._table.take_input(visit, 1, refuses_writes=False)
         while self._table.pump():
             pass
         for link in self.links:

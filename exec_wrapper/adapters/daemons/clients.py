@@ -40,6 +40,8 @@ class Run(NamedTuple):
     server: KeptDaemon
     steps: Steps
     leases: Leases
+    now_us: int
+    """The agreed time."""
     result_bytes_max: int
 
 

@@ -191,9 +191,9 @@ class KeptServer:
         server.follow_clock(now_us)
         server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
         server.sequence = context.sequence
-        run = Run(server, self._new_steps(server), self._leases(wish, context, life), result_bytes_max)
+        run = Run(server, self._new_steps(server), self._leases(wish, context, life), now_us, result_bytes_max)
         table.has_changed = False
-        table.drop_orphans(run.leases)
+        table.drop_orphans(run.leases, now_us)
         reply, ending, has_answer = self._work(wish, execution, run)
         self._note_ending(server, ending, now_us)
         reply = self._hand_over(wish, run, ending, context) or reply
@@ -325,7 +325,7 @@ class KeptServer:
                 self._await_start(run)
             ending = run.steps.finish()
         if isinstance(wish, Visit) and wish.events:
-            self._clients.streams.take_input(wish, self._ledger.refuses_writes)
+            self._clients.streams.take_input(wish, run.now_us, self._ledger.refuses_writes)
         ending = self._clients.settle(run.steps, ending)
         return reply or (_HAS_MORE if ending.is_cut else _DONE), ending
 

@@ -5,6 +5,7 @@ The shim lists what requests write there; see agreed/unreplicated.c. Paths are a
 
 import errno
 import os
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -16,6 +17,8 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import READ_WRITE, Shim
 from exec_wrapper.protocol.description import Description
 
+_TOP = re.compile(r".*?/(?:cache|caches|\.cache)/|/(?:tmp|var/tmp|dev/shm)/(?:[^/]+/)?", re.DOTALL)
+"""The directory of the cache that has a path."""
 _HARMLESS_ERRORS = {
     errno.ENOENT,  # It is gone.
     errno.ENOTDIR,  # So is its directory.
@@ -92,11 +95,14 @@ class CacheFiles:
 
     def remove_recent(self) -> None:
         """The requests since `settle` are undone."""
-        self._recent = self._take_recent()
-        if self._keeps_server or self._recent.isdisjoint(self._settled):  # A kept server may need its own files.
-            _remove(self._tree.remove_with_content, self._take_recent())
-        else:  # It may have held a version, without which outdated entries would be valid again.
+        recent = self._take_recent()
+        rewritten = recent & self._settled  # One may have held a version, without which old entries would be valid.
+        _remove(self._tree.remove_with_content, recent)
+        if rewritten and not self._keeps_server:
             self.remove_all()
+        elif rewritten:  # A kept server lives on, and may need its other temporary files.
+            tops = tuple(top[0] for top in map(_TOP.match, rewritten) if top)
+            _remove(self._tree.remove_with_content, [path for path in self._settled if path.startswith(tops)])
 
     def remove_all(self) -> None:
         """The stores have changed without the service."""

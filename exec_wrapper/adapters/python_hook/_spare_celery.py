@@ -3,10 +3,11 @@
 Each change selects what Celery does with a server that lacks publish and subscribe. Only remote control uses them.
 """
 
+import os
 from typing import Any
 
 _POLLING = ("add_pending_result", "remove_pending_result", "wait_for_pending", "wait_for", "iter_native", "is_async")
-_UNHEARD = "no worker has heard this broadcast; in a SPARE cell, only a running [[daemon]] does, and no [[worker]]"
+_UNHEARD = "in a SPARE cell, a [[worker]] hears no broadcast; run every Celery worker as a [[daemon]] instead"
 
 
 def poll_for_results(module: Any) -> None:
@@ -32,9 +33,11 @@ def work_alone(module: Any) -> None:
 def require_listener(module: Any) -> None:
     """Adapt `kombu.transport.redis`. A `[[worker]]` would otherwise run a task although `revoke` has succeeded."""
 
-    def broadcast(channel: Any, exchange: str, message: object, routing_key: str, **_: object) -> None:
-        with channel.conn_or_acquire() as client:
-            if not client.publish(channel._get_publish_topic(exchange, routing_key), module.dumps(message)):
-                raise RuntimeError(_UNHEARD)
+    put = module.Channel._put_fanout
+
+    def broadcast(channel: Any, exchange: str, *arguments: object, **options: object) -> Any:
+        if exchange.endswith(".pidbox") and "SPARE_CELERY_WORKER" in os.environ:
+            raise RuntimeError(_UNHEARD)
+        return put(channel, exchange, *arguments, **options)
 
     module.Channel._put_fanout = broadcast

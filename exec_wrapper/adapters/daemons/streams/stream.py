@@ -12,7 +12,7 @@ class Stream:
     def __init__(self, tag: Tag, token: str, number: int, connection: ClientConnection, bytes_max: int) -> None:
         """`number` orders the streams in the same way on all replicas."""
         self.tag, self.token, self.number, self.connection = tag, token, number, connection
-        self.has_client_ended = False
+        self.client_ended_us: int | None = None
         self._bytes_max = bytes_max
         self._output = bytearray()
         self._has_head = self._is_chunked = False

@@ -9,7 +9,7 @@ from operator import attrgetter
 from exec_wrapper.adapters.daemons.connection import ClientConnection
 from exec_wrapper.adapters.daemons.streams.leases import WAITING_BYTES_MAX, Leases
 from exec_wrapper.adapters.daemons.streams.stream import Stream
-from exec_wrapper.protocol.streams import DATA, STREAMS_MAX, Tag, Visit, events_in
+from exec_wrapper.protocol.streams import DATA, LEASE_S, STREAMS_MAX, Tag, Visit, events_in
 
 HELD_BYTES_MAX = 128 << 20
 """What all streams together may hold. Beyond it, the one that holds the most is cut."""
@@ -66,8 +66,11 @@ class StreamTable:
         self._sending.add(stream)
         self._touch(stream)
 
-    def drop_orphans(self, leases: Leases) -> None:
-        """Close the streams whose leases have ended (H5)."""
+    def drop_orphans(self, leases: Leases, now_us: int) -> None:
+        """Close the streams whose leases have ended (H5), or whose last input the server does not read."""
+        for stream in _in_order(self._sending):
+            if stream.client_ended_us is not None and now_us - stream.client_ended_us > LEASE_S * 1_000_000:
+                self._remove(stream)
         for listener in [one for one, token in self._tokens.items() if leases.token(one) != token]:
             del self._tokens[listener]
             for stream in [one for one in self._streams.values() if one.tag.listener == listener]:
@@ -113,14 +116,14 @@ class StreamTable:
 
     # ── moving bytes ──
 
-    def take_input(self, visit: Visit, refuses_writes: bool) -> None:
+    def take_input(self, visit: Visit, now_us: int, refuses_writes: bool) -> None:
         """Queue the events of a visit. Only a WebSocket takes data, or a client could send requests past the cell."""
         for kind, name, data in events_in(visit.events):
             stream = self._streams.get(Tag(visit.listener, name))
             if stream is None:
                 continue
             if kind != DATA:
-                stream.has_client_ended = True
+                stream.client_ended_us = stream.client_ended_us or now_us
             elif refuses_writes or not stream.connection.has_switched:
                 self._cut(stream)
             elif not stream.connection.is_over:
@@ -157,9 +160,10 @@ class StreamTable:
         if stream.connection.unsent_bytes:
             return False
         self._sending.discard(stream)
-        if stream.has_client_ended:
-            self._remove(stream)
-        return stream.has_client_ended
+        if stream.client_ended_us is None:
+            return False
+        self._remove(stream)
+        return True
 
     # ── the end of a run ──
 

@@ -55,12 +55,12 @@ def test_a_failed_command_spares_a_server_that_has_a_temporary_file(cell: Daemon
     assert (ask(cell, "notes"), crashes(cell)) == (["a"], [])
 
 
-def test_a_failed_command_removes_only_those_cached_files_that_it_has_written(cell: DaemonCell) -> None:
+def test_a_failed_command_empties_only_the_cache_that_it_has_rewritten(cell: DaemonCell) -> None:
     begin(cell, codes=[""], change=with_command)
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
-        ask(cell, f"[Path('{directory}', name).write_text('a') for name in ('page', 'upload')]")
-        command(cell, f"open('{directory}/page', 'w').close(), crash()")
-        assert ask(cell, f"os.listdir('{directory}')") == ["upload"]
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as pages, tempfile.TemporaryDirectory(dir="/var/tmp") as uploads:
+        ask(cell, f"[Path(path).write_text('a') for path in ('{pages}/version', '{pages}/old', '{uploads}/part')]")
+        command(cell, f"open('{pages}/version', 'w').close(), crash()")
+        assert ask(cell, f"os.listdir('{pages}'), os.listdir('{uploads}')") == ([], ["part"])
 
 
 def test_a_server_never_writes_to_a_file_that_the_undo_of_a_waiting_command_has_replaced(cell: DaemonCell) -> None:

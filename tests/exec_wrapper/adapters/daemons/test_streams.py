@@ -76,6 +76,16 @@ def test_a_server_that_reads_late_still_gets_all_input(cell: DaemonCell, listene
     assert ask(cell, "sum(map(len, notes)), gone") == (2_000_000, [1])
 
 
+def test_a_server_that_never_reads_loses_the_stream_of_a_client_that_has_gone(cell: DaemonCell, listener: Listener):
+    socket = listener.open("ws(self, on_input=lambda data: bell.wait() and notes.append(data))")
+    listener.visit(Event(DATA, socket, b"x" * 2_000_000), Event(END, socket))
+    for _ in range(7):
+        cell.now_us += 5_000_000
+        assert listener.visit().token
+    ask(cell, "bell.set()")
+    assert ask(cell, "sum(map(len, notes)) < 2_000_000, gone") == (True, [1])
+
+
 def test_only_a_websocket_takes_input(cell: DaemonCell, listener: Listener) -> None:
     events = listener.open("events(self)")
     listener.visit(Event(DATA, events, b"GET /refused"))

@@ -16,16 +16,16 @@ def add(*numbers):
     return sum(numbers)
 """
 CLIENT = """
-import celery
+import celery, os
 from tasks import add
 print(add.delay(1, 2).get(timeout=120), celery.group(add.s(1), add.s(2))().get(timeout=120), flush=True)
 print(len(add.app.control.ping(timeout=120, limit=1)), flush=True)
-add.app.conf.control_exchange = "unheard"
+os.environ["SPARE_CELERY_WORKER"] = "1"
 celery.app.control.Control(add.app).revoke("task")
 """
 
 
-def test_results_arrive_and_a_broadcast_fails_only_if_nobody_hears_it(one: Instance, tmp_path: Path) -> None:
+def test_results_arrive_and_a_broadcast_fails_only_if_a_worker_could_not_hear_it(one: Instance, tmp_path: Path) -> None:
     one.service.shim.keep_server(True)
     (tmp_path / "tasks.py").write_text(TASKS)
     options = {"env": one.service.shim.preloaded({"REDIS_URL": f"redis://{one.host}"}), "cwd": tmp_path, "text": True}
@@ -38,5 +38,5 @@ def test_results_arrive_and_a_broadcast_fails_only_if_nobody_hears_it(one: Insta
             one.service.shim.keep_server(False)
         log = worker.stdout.read()
     assert client.stdout == "3 [1, 2]\n1\n", client.stderr + log
-    assert "no worker has heard this broadcast" in client.stderr
+    assert "a [[worker]] hears no broadcast" in client.stderr
     assert "is not available" not in log
