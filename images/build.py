@@ -18,10 +18,8 @@ has a digest of their rows. Process 1 is a shell script, because systemd boots s
 import errno
 import hashlib
 import os
-import posixpath
 import shutil
 import subprocess
-import tarfile
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -29,15 +27,14 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import psutil
 
 from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
 from exec_wrapper.adapters.supervisor import path_beside
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
-from images.child_process import run
-from images.containers.tree import members
+from images.child_process import run, spare_memory_mib
+from images.containers.tree import Tree
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
 from images.java_agent.installation import AGENT_PATH, SOURCES_PREFIX
@@ -75,8 +72,6 @@ FREE_MIB_MIN: Final = 1024
 _USUAL_CONTENT_MIB_MAX: Final = 4096
 """A disk is sparse, and its content is unknown before the build. A build of more may end with `DiskFull` later."""
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
-_CONTAINER_IN_MEMORY_MIB_MAX: Final = 512
-"""With a larger container image, the build works on the disk, so that its memory does not grow with the image."""
 _REMOVAL_TRIES: Final = 5
 _OUTPUT_LINES_SHOWN: Final = 12
 _SHIM: Final = f"{GUEST_ROOT}/exec_wrapper/adapters/shim"
@@ -170,17 +165,15 @@ def _build_new(
     with _work_directory(catalog.directory, definition.name) as directory:
         secrets = tuple(value.decode() for value in definition.service.secrets.values()) if definition.service else ()
         recipe = definition.recipe
-        is_large = definition.container is not None and definition.container.size_mib > _CONTAINER_IN_MEMORY_MIB_MAX
-        memory_mib = 0 if is_large else _memory_mib(recipe.disk_mib)
-        workshop = Workshop(directory, log, recipe.source_date_epoch, progress, secrets, memory_mib)
+        workshop = Workshop(directory, log, recipe.source_date_epoch, progress, secrets, _memory_mib(recipe.disk_mib))
         layers = LayerStore(_private_directory(catalog.directory / ".layers"), is_refresh, shared_cache())
         return _run_steps(definition, inputs, catalog, workshop, layers)
 
 
 def _memory_mib(disk_mib: int) -> int:
-    """Return the tmpfs size for a build, or 0 if it would need more than a quarter of the available memory."""
+    """Return the tmpfs size for a build, or 0 if there is not enough memory."""
     needed_mib = disk_mib + FREE_MIB_MIN
-    return needed_mib if psutil.virtual_memory().available >> 20 >= 4 * needed_mib else 0
+    return needed_mib if needed_mib <= spare_memory_mib() else 0
 
 
 def _private_directory(directory: Path) -> Path:
@@ -409,12 +402,8 @@ def missing_disk_tools() -> dict[str, str]:
 
 
 def _measure(rootfs: Path) -> tuple[int, int]:
-    content_bytes = entry_count = 0
-    with tarfile.open(rootfs) as tar:
-        for member in members(tar):
-            entry_count += 1
-            content_bytes += -(-member.size // _BLOCK_BYTES) * _BLOCK_BYTES
-    return content_bytes, entry_count
+    sizes = Tree(rootfs).sizes
+    return sum(-(-size // _BLOCK_BYTES) for size in sizes) * _BLOCK_BYTES, len(sizes)
 
 
 # -- the manifest ----------------------------------------------------------------------------------------------
@@ -490,13 +479,8 @@ def parse_dpkg_status(text: str) -> dict[str, str]:
 
 
 def _read_members(archive: Path, wanted: set[str]) -> dict[str, bytes]:
-    contents = {}
-    with tarfile.open(archive) as tar:
-        for member in members(tar):
-            name = posixpath.normpath(member.name)
-            if name in wanted and (file := tar.extractfile(member)) is not None:
-                contents[name] = file.read()
-    return contents
+    tree = Tree(archive)
+    return {name: tree.read(name, size) for name in wanted if (size := tree.size(name))}
 
 
 def _parse_data_set(path: str, content: bytes | None) -> dict[str, str | int]:

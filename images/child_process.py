@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+import psutil
+
 from images.errors import BuildFailed, DiskFull
 from images.progress import ProgressLog
 
@@ -25,7 +27,7 @@ OUTPUT_LINES_KEPT: Final = 40
 DETAIL_CHARACTERS_MAX: Final = 100
 _ANNOUNCED_CHARACTERS_MAX: Final = 200
 POLL_S: Final = 0.5
-_NO_SPACE: Final = "No space left on device"
+_NO_SPACE: Final = "no space left on device"
 _ANNOUNCED: Final = re.compile(r"exec_wrapper\.adapters\.\w+: ((?:set-up step:|note:|(discarded a mail|warning:)) .*)")
 """Matches the line that the generic adapter logs before each setup step."""
 _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
@@ -72,6 +74,11 @@ def run(
             _end(process)
     if process.returncode != 0:
         raise _failure(command, process.returncode, lines, log)
+
+
+def spare_memory_mib() -> int:
+    """Return how large a tmpfs a build may mount: a quarter of the available memory."""
+    return psutil.virtual_memory().available >> 22
 
 
 def _contained(command: Sequence[str]) -> list[str]:
@@ -143,7 +150,7 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 def _failure(command: Sequence[str], code: int, lines: deque[str], log: Path) -> BuildFailed | DiskFull:
     name = Path(command[0]).name
-    if any(_NO_SPACE in line for line in lines):
+    if any(_NO_SPACE in line.lower() for line in lines):
         return DiskFull(f"{name} ran out of disk space.", f"Free some space on the file system of {log.parent}.")
     reason = next((line for line in lines if line.startswith(("E:", "ERROR", "error:", "step "))), "")
     reason = reason or (lines[-1] if lines else "no output")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from images.containers import tree
+from images.containers.tree import Tree
 from images.errors import BuildFailed
 
 INIT_SCRIPT: Final = Path(__file__).parent / "guest" / "initrd-init"
@@ -103,10 +103,10 @@ def read_busybox(rootfs: Path) -> bytes:
     Raises:
         BuildFailed: there is none.
     """
-    with tarfile.open(rootfs) as tar:
-        for member in tree.members(tar):
-            if posixpath.normpath(member.name) in _BUSYBOX_PATHS and member.isfile():
-                return _content(tar, member)
+    files = Tree(rootfs)
+    for path in _BUSYBOX_PATHS:
+        if size := files.size(path):
+            return files.read(path, size)
     raise BuildFailed("The root file system has no busybox.", "Add busybox-static to the packages of the recipe.")
 
 

@@ -22,7 +22,7 @@ from images.containers.configuration import parse_configuration
 from images.containers.dockerfile import Context
 from images.containers.sources import Source, parse_source
 from images.containers.tools import Tools, require
-from images.containers.unpacking import flatten, has_directory
+from images.containers.unpacking import flatten
 from images.errors import BuildFailed, RecipeInvalid
 from images.layers import exclusive
 from images.progress import Report, open_progress
@@ -119,10 +119,10 @@ def _fetch(source: Source, pinned: str, tls_verify: bool, cached: Path, tools: T
     if not source.repository and current_digest() != digest:
         raise BuildFailed(f"{source.name} changed while it was read.", "Build again.")
     config = parse_configuration(tools.skopeo("inspect", "--config", "--raw", f"oci:{layout}"))
-    size_mib = flatten(layout, tree, tools)
-    if PHP_SESSIONS not in config.volumes and has_directory(tools, PHP_SESSIONS):  # as with Debian's or Ubuntu's PHP
+    found = flatten(tools.directory / "layout", "image", tree, tools)
+    if PHP_SESSIONS not in config.volumes and found.has_php_sessions:  # as with Debian's or Ubuntu's PHP
         config = replace(config, volumes=[*config.volumes, PHP_SESSIONS])
-    return cache.add(cached, ContainerImage(digest, config, tree, size_mib))
+    return cache.add(cached, ContainerImage(digest, config, tree, found.size_mib))
 
 
 @contextmanager

@@ -44,8 +44,16 @@ class Tools:
     log: Path
     progress: ProgressLog
 
-    def run(self, command: Sequence[str], purpose: str, *, secrets: Sequence[str] = (), hint: str = "") -> None:
-        """Run a command. `purpose` completes the sentence "Cannot ...".
+    def run(
+        self,
+        command: Sequence[str],
+        purpose: str,
+        *,
+        secrets: Sequence[str] = (),
+        hint: str = "",
+        mount: Sequence[str] = (),
+    ) -> None:
+        """Run a command as `child_process.run` does. `purpose` completes the sentence "Cannot ...".
 
         Raises:
             BuildFailed: it failed.
@@ -54,7 +62,7 @@ class Tools:
         # A credential helper may need any variable.
         environment = {**os.environ, "TMPDIR": str(self.directory), "LC_ALL": "C.UTF-8"}
         try:
-            run(command, self.progress, self.log, environment, (*secrets, *_credentials()))
+            run(command, self.progress, self.log, environment, (*secrets, *_credentials()), mount)
         except BuildFailed as error:
             last = error.output[-1] if error.output else "no output"
             reason = last.partition('level=fatal msg="')[2].removesuffix('"').replace("\\", "") or last

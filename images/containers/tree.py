@@ -1,8 +1,9 @@
-"""Reads files from the archive of a container image, without unpacking it."""
+"""Reads files from the archive of a container image or a root file system, without unpacking it."""
 
 import posixpath
 import tarfile
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -14,19 +15,11 @@ class Tree:
     """The files of an image. Symbolic links are resolved as inside the container."""
 
     def __init__(self, archive: Path) -> None:
-        """Index the archive, which takes about a second for 20,000 files."""
+        """Index the archive, which takes about a second for 20,000 files, unless it was the last one indexed."""
+        status = archive.stat()
         self._archive = archive
-        self._extents: dict[str, tuple[int, int]] = {}
-        self._links: dict[str, str] = {}
-        with tarfile.open(archive) as tar:
-            for member in members(tar):
-                path, original = (posixpath.normpath(f"/{name}") for name in (member.name, member.linkname))
-                if member.isfile():
-                    self._extents[path] = (member.offset_data, member.size)
-                elif member.issym():
-                    self._links[path] = member.linkname
-                elif member.islnk() and original in self._extents:
-                    self._extents[path] = self._extents[original]
+        self._extents, self._links, self.sizes = _index(archive, (status.st_ino, status.st_size, status.st_ctime_ns))
+        """The size of each entry, also of directories and links."""
 
     def resolve(self, path: str) -> str:
         """Return an absolute path without its links; the empty string if they form a loop."""
@@ -55,6 +48,23 @@ class Tree:
         """Return the paths of the regular files at any depth in a directory."""
         prefix = self.resolve(directory).rstrip("/") + "/"
         return [path for path in self._extents if path.startswith(prefix)]
+
+
+@lru_cache(maxsize=1)
+def _index(archive: Path, _version: object) -> tuple[dict[str, tuple[int, int]], dict[str, str], list[int]]:
+    extents: dict[str, tuple[int, int]] = {}
+    links, sizes = {}, []
+    with tarfile.open(archive) as tar:
+        for member in members(tar):
+            path = posixpath.normpath(f"/{member.name}")
+            sizes.append(member.size)
+            if member.isfile():
+                extents[path] = (member.offset_data, member.size)
+            elif member.issym():
+                links[path] = member.linkname
+            elif member.islnk() and (original := posixpath.normpath(f"/{member.linkname}")) in extents:
+                extents[path] = extents[original]
+    return extents, links, sizes
 
 
 def members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:

@@ -7,13 +7,21 @@ that follows no link stays inside it too.
 import os
 import stat
 import struct
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
+from images.child_process import spare_memory_mib
 from images.container_root import USER_COUNT
 from images.containers.tools import Tools
-from images.errors import BuildFailed
+from images.errors import DiskFull
 from images.recipe import SOURCE_DATE_EPOCH
 
 DEPTH_MAX: Final = 200
@@ -25,33 +33,57 @@ _BYTECODE_STAMP: Final = struct.Struct("<II")
 """After the magic number of a `.pyc` file: flags, which are 0 if a time follows, and the source's time (PEP 552)."""
 
 
-def flatten(layout: str, target: Path, tools: Tools) -> int:
-    """Write the files of the image `DIRECTORY:TAG` to the archive `target`. Return their size on a disk, in MiB.
+class Flattened(msgspec.Struct, frozen=True):
+    """What was found in an image."""
+
+    size_mib: int
+    """Of its files, on a disk."""
+    has_php_sessions: bool
+
+
+def flatten(layout: Path, tag: str, target: Path, tools: Tools) -> Flattened:
+    """Write the files of an image in an OCI layout to the archive `target`.
+
+    They are unpacked in memory if they fit. On a disk, creating and deleting 100,000 files takes minutes.
 
     Raises:
         BuildFailed: a layer is invalid.
         DiskFull: no space left.
     """
-    root = tools.directory / "root"
-    # umoci applies the umask to each directory that a layer uses but does not list.
-    umoci = ("sh", "-c", 'umask 022; exec umoci "$@"', "sh")
-    tools.run([*umoci, "raw", "unpack", "--image", layout, str(root)], "unpack the container image")
+    place, findings = tools.directory / "unpacked", tools.directory / "findings.json"
+    place.mkdir()
+    command = [sys.executable, "-P", "-m", __name__, f"{layout}:{tag}", str(place / "root"), str(target), str(findings)]
+    unpack = partial(tools.run, command, "unpack the container image")
+    if sum(blob.stat().st_size for blob in layout.glob("blobs/*/*")) >> 20 < (memory_mib := spare_memory_mib()):
+        with suppress(DiskFull):
+            unpack(mount=("-t", "tmpfs", "-o", f"size={memory_mib}m,mode=700", "image", str(place)))
+    if not findings.exists():
+        unpack()
+    return msgspec.json.decode(findings.read_bytes(), type=Flattened)
+
+
+def _flatten(image: str, root: Path, target: Path, findings: Path) -> None:
+    """Do the work of `flatten` in a process that has its own mounts. Its last line is the reason for a failure."""
+    os.umask(0o022)  # umoci applies it to each directory that a layer uses but does not list.
+    _run("umoci", "raw", "unpack", "--image", image, str(root))
     if root.is_symlink() or not root.is_dir():
-        raise BuildFailed("The root of the container image is not a directory.", "Use another image.")
+        sys.exit("its root is not a directory")
     os.chown(root, 0, 0)
     root.chmod(0o755)
-    size_bytes = 0
-    for path in _walk(str(root)):
-        size_bytes += _adapt(path)
-        tools.progress.tick()
+    print("packing the files", flush=True)  # noqa: T201
+    size_bytes = sum(map(_adapt, _walk(str(root))))
     options = ("--numeric-owner", "--sort=name", "--clamp-mtime", f"--mtime=@{SOURCE_DATE_EPOCH}")
-    tools.run(["tar", "--create", *options, f"--file={target}", f"--directory={root}", "."], "pack the container image")
-    return (size_bytes >> 20) + 1
+    _run("tar", "--create", *options, f"--file={target}", f"--directory={root}", ".")
+    findings.write_bytes(msgspec.json.encode(Flattened((size_bytes >> 20) + 1, _has_directory(root, PHP_SESSIONS))))
 
 
-def has_directory(tools: Tools, inner: str) -> bool:
-    """Return whether the image that `flatten` has unpacked has this directory, with no link on the way."""
-    path = tools.directory / "root"
+def _run(*command: str) -> None:
+    if code := subprocess.run(command, check=False).returncode:
+        sys.exit(code)
+
+
+def _has_directory(path: Path, inner: str) -> bool:
+    """Return whether the tree at `path` has this directory, with no link on the way."""
     for name in inner.split("/"):
         path /= name
         if path.is_symlink() or not path.is_dir():
@@ -61,7 +93,7 @@ def has_directory(tools: Tools, inner: str) -> bool:
 
 def _walk(directory: str, depth: int = 0) -> Iterator[str]:
     if depth > DEPTH_MAX:
-        raise BuildFailed(f"The container image nests more than {DEPTH_MAX} directories.", "Remove them from it.")
+        sys.exit(f"it nests more than {DEPTH_MAX} directories; remove them from it")
     for entry in list(os.scandir(directory)):
         if entry.is_dir(follow_symlinks=False):
             yield from _walk(entry.path, depth + 1)
@@ -92,3 +124,7 @@ def _keep_bytecode_valid(path: Path) -> None:
             if SOURCE_DATE_EPOCH < time_s < 1 << 32 and file.read(12)[4:] == _BYTECODE_STAMP.pack(0, time_s):
                 file.seek(4)
                 file.write(_BYTECODE_STAMP.pack(0, SOURCE_DATE_EPOCH))
+
+
+if __name__ == "__main__":
+    _flatten(sys.argv[1], *map(Path, sys.argv[2:]))

@@ -222,6 +222,12 @@ def test_the_session_directory_of_a_packaged_php_is_a_volume(tmp_path: Path, is_
     assert fetch(tmp_path).config.volumes == ([] if is_link else ["/var/lib/php/sessions"])
 
 
+def test_an_image_that_outgrows_the_memory_is_unpacked_on_the_disk(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("images.containers.unpacking.spare_memory_mib", lambda: 1)
+    write_image(tmp_path / "app.tar", {f"small/{number}": "x" for number in range(400)})
+    assert len(Tree(fetch(tmp_path).tree).files_below("/small")) == 400
+
+
 def test_a_file_that_is_no_image_is_named(tmp_path: Path) -> None:
     with pytest.raises(RecipeInvalid, match="There is no file"):
         fetch(tmp_path)
