@@ -11,7 +11,7 @@ from typing import Any, Final
 from images.services.schema import GuestPath
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from replica_manager.services.compose.draft import Draft, checked
-from replica_manager.services.compose.forms import is_true, text
+from replica_manager.services.compose.forms import command_of, is_true, text
 from replica_manager.services.compose.limits import MOUNTS_MAX
 from replica_manager.services.compose.notes import Refusal
 from replica_manager.services.compose.roles import dockerfile_of
@@ -59,6 +59,7 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
         mount["target"] for name in names if name not in draft.daemons for mount in _mounts_of(draft, name)
     }
     kept: list[tuple[str, Mount]] = []
+    programs = "".join(f"\0{path}" for name in names for path in _programs_of(draft.project.services[name]))
     for target, (name, mount) in sorted(mounts.items()):
         with draft.notes.at(name, f"volumes: {target}"):
             same_source = [
@@ -66,7 +67,7 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
             ]
             if mount in same_source[1:] and not all(twin["read_only"] for twin in same_source):
                 raise Refusal(f"is also mounted at {same_source[0]['target']}; use one path everywhere")
-            if reason := _convert(draft, name, mount):
+            if reason := _convert(draft, name, mount | {"is_run": f"\0{target}/" in programs}):
                 draft.notes.add("dropped", name, f"volumes: {target}", reason)
                 continue
             if target not in application_targets:
@@ -82,6 +83,14 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
             for grant in draft.take(name, key, {}).values():
                 with draft.notes.at(name, f"{key}: {grant['source']}"):
                     _convert_grant(draft, key, grant)
+
+
+def _programs_of(service: dict[str, Any]) -> list[str]:
+    """Return the paths of the program and of the scripts that a service's command names."""
+    words = " ".join(command_of(service)).split()
+    scripts = (word for word in words if word.endswith(".sh") or _CODE_FILE.search(word))
+    named = {*(word for word in words[:1] if "/" in word), *scripts}
+    return [posixpath.normpath(posixpath.join(service.get("working_dir", ""), word)) for word in named]
 
 
 def _origin(mount: Mount) -> tuple[str, str]:
@@ -130,7 +139,7 @@ def _as_bind(draft: Draft, mount: Mount) -> Mount:
 
 
 def _convert(draft: Draft, name: str, mount: Mount) -> str:
-    """Convert one mount, or return why it is dropped."""
+    """Convert one mount, or return why it is dropped. Its key `is_run` says that a command names a program in it."""
     source, target = mount["source"], mount["target"]
     if target in ("/etc/localtime", "/etc/timezone"):
         return "replicas do not follow the host; set TZ in [environment]"
@@ -203,7 +212,9 @@ def _convert_bind(draft: Draft, name: str, mount: Mount) -> str:
         _add_state(draft, name, mount)
         used = [file for file in names if not _UNUSED_FILE.search(file)]
         settings = [file for file in used if _is_setting(draft, mount, file)]
-        if has_code or (settings and settings == used):  # The build's first start needs them.
+        if (
+            has_code or (names and mount["is_run"]) or (settings and settings == used)
+        ):  # The build's first start needs them.
             _add_file(draft, target, source)
             advice = "is state, so a new image does not change its files; if it is only read, mount it with `:ro`"
             draft.notes.add("check", name, key, advice)

@@ -248,6 +248,16 @@ def test_settings_in_a_writable_directory_reach_the_first_start_or_are_reported(
     assert (description["state"], "file" in description, "shop.cfg" in output) == (["/own"], is_copied, is_reported)
 
 
+@pytest.mark.parametrize(
+    ("command", "is_copied"),
+    [("/own/start", True), ("sh -c 'exec own/start.sh web'", True), ("shop --data /own/shop.db", False)],
+)
+def test_a_writable_directory_is_copied_if_the_command_starts_a_program_in_it(command: str, is_copied: bool) -> None:
+    Path("own/more").mkdir(parents=True)
+    description, _ = convert(web(command=command, working_dir="/", volumes=["./own:/own"]))
+    assert ("file" in description) == is_copied
+
+
 def test_the_printed_commands_copy_the_commits_in_the_log_of_sqlite() -> None:
     with closing(sqlite3.connect("site.db")) as database:
         database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 7")
