@@ -17,6 +17,7 @@ services:
       - N8N_DYNAMIC_BANNERS_ENABLED=false
       - N8N_VERIFIED_PACKAGES_ENABLED=false
       - N8N_LICENSE_AUTO_RENEW_ENABLED=false
+      - N8N_DISABLED_MODULES=mcp-registry
     volumes:
       - n8n_data:/home/node/.n8n
 volumes:
