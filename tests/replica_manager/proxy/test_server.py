@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToServer, encode
+from replica_manager.protocol.framed_messages import TAKES_STREAMS, ClientOpened, OpenClient, Reply, ToServer, encode
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy import listeners as front
@@ -31,6 +31,9 @@ class SlowCell:
         """Answer."""
         if isinstance(message, OpenClient):
             peer.send(encode(ClientOpened(message.token, message.token.to_bytes(CLIENT_ID_BYTES))))
+            return
+        if message == TAKES_STREAMS:
+            peer.send(encode(Reply(message.client, 0, Outcome.MALFORMED, b"")))
             return
         self.is_executing.set()
         await self.may_answer.wait()
