@@ -291,7 +291,7 @@ class Outcome(NamedTuple):
     status: int
     has_written: bool
     wording: bytes = b""
-    """A digest of the reply's body, which ignores generated tokens, numbers, and the order and repetition of words."""
+    """A digest of the reply's body, which ignores generated tokens, numbers and the order of the words."""
     is_asked: bool = True
     """False if no client has asked for a reply or a change: for a kept server's run, or a long poll without a reply."""
 

@@ -50,7 +50,8 @@ def outcome_of(number: int, request: str, data: bytes, has_written: bool) -> Out
     """Summarize what a client got."""
     reply = split_reply(data)
     words = re.findall(rb"[\w\x80-\xff]+", TOKEN.sub(b"token", reply.body[:_EXAMINED_BYTES]))
-    wording = {re.sub(rb"\d+", b"0", word) for word in words}
+    wording = [re.sub(rb"\d+", b"0", word) for word in words if not word.isdigit()]
+    wording += [b"0"] if len(wording) < len(words) else []  # A timer may have added to a list of numbers.
     return Outcome(number, request, reply.status, has_written, _digest(wording))
 
 

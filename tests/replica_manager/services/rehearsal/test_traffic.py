@@ -11,6 +11,7 @@ from exec_wrapper.protocol.http_messages import parse_request
 from replica_manager.services.errors import ServiceError
 from replica_manager.services.rehearsal.browser import Browser, crawl
 from replica_manager.services.rehearsal.har import read_har, replay_har
+from replica_manager.services.rehearsal.session import outcome_of
 
 
 def browse(page_of: Callable[[str], str], header: str = "X: 1") -> tuple[Browser, list[str]]:
@@ -77,3 +78,9 @@ def test_a_long_poll_of_a_har_file_is_no_mismatch(tmp_path: Path) -> None:
     description = Description("site", "unix:/run/site", host="site.test")
     browser = Browser(lambda payload: replies.get(payload.split()[1], b"HTTP/1.1 400 No\r\n\r\n"), description)
     assert replay_har(browser, read_har(tmp_path / "har")) == ["GET /other: 400 instead of 200"]
+
+
+def test_further_numbers_do_not_change_the_wording_of_a_page() -> None:
+    bodies = (b"1 2", b"1 2 3", b"", b"milk", b"milk milk")
+    wordings = [outcome_of(1, "GET /", b"HTTP/1.1 200 OK\r\n\r\n" + body, False).wording for body in bodies]
+    assert (wordings[0], len(set(wordings))) == (wordings[1], 4)
