@@ -36,3 +36,11 @@ int override_getpriority(int kind, id_t id) {
 static bool is_synchronous_program(const char *name) {
     return !strcmp(name, "nginx") || !strcmp(name, "apache2") || !strcmp(name, "httpd") || !strncmp(name, "php-fpm", 7);
 }
+
+/* V8 optimizes hot code in another thread, which gets no turn while a kept server computes. A first password hash in
+ * JavaScript would then take twenty times as long. NODE_OPTIONS cannot have this flag, and the hook comes too late. */
+__attribute__((constructor)) static void optimize_javascript_at_once(void) {
+    void (*set_flags)(const char *) = EXPORTED("_ZN2v82V818SetFlagsFromStringEPKc");
+    if (set_flags) set_flags("--no-concurrent-recompilation");
+    else dlerror();
+}

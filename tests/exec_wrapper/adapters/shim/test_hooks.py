@@ -93,3 +93,9 @@ print scalar grep { readline $_ } @clients;
 """
     output = subprocess.check_output(["perl", "-e", code], env=shim.preloaded({}), cwd=tmp_path, timeout=60)
     assert output == b"4"
+
+
+@pytest.mark.needs("node")
+def test_node_optimizes_in_the_thread_that_computes(shim: Shim) -> None:
+    command = ["node", "--allow-natives-syntax", "--print", "%IsConcurrentRecompilationSupported()"]
+    assert subprocess.check_output(command, env=shim.preloaded(dict(os.environ), False), text=True) == "false\n"
