@@ -78,7 +78,7 @@ def run(
 
 def spare_memory_mib() -> int:
     """Return how large a tmpfs a build may mount: a quarter of the available memory."""
-    return psutil.virtual_memory().available >> 22
+    return int(psutil.virtual_memory().available) >> 22
 
 
 def _contained(command: Sequence[str]) -> list[str]:
