@@ -10,6 +10,8 @@ from exec_wrapper.adapters.http.disk_guard import DiskGuard
 
 _DRAIN_US, _DRAIN_STEP_US = 5_000_000, 250_000
 _LEAP_US_MAX = 5_000_000
+_APPROACH_US_MAX = 3_600_000_000
+"""A longer leap is made at once, since its steps would take longer than a run may."""
 _BUDGETS_MAX = 8
 """How many budgets of points the timers may use in one walk."""
 
@@ -55,7 +57,7 @@ class Steps:
     def _approach(self, leap_us: int) -> None:
         """Shorten a long leap. After it, a master would find its worker's heartbeat too old, and kill it."""
         server = self._server
-        if leap_us - server.time_us > _LEAP_US_MAX and server.may_have_master:
+        if _LEAP_US_MAX < leap_us - server.time_us <= _APPROACH_US_MAX and server.may_have_master:
             while (step_us := server.time_us + _LEAP_US_MAX) < leap_us and not self._run(step_us, step_us).has_exited:
                 pass
 

@@ -32,6 +32,7 @@ RUBY = 'count = 0; run ->(request) { [200, {"content-length" => "1"}, [(count +=
 COMMANDS = {
     "gunicorn": GUNICORN,
     "gunicorn 20": [*GUNICORN, "--config=former.py"],
+    "shell": ["sh", "-c", '"$@" --timeout=0; exit', "sh", *GUNICORN],
     "puma": ["puma", "--bind=unix://SOCKET", "--workers=1", "--environment=production"],
     "unicorn": ["unicorn", "--listen=SOCKET", "--env=none"],
 }
@@ -64,3 +65,8 @@ def test_a_worker_lives_on_while_time_passes(cell: DaemonCell, server: str) -> N
 def test_a_worker_lives_on_after_the_server_was_frozen_for_minutes(cell: DaemonCell, server: str) -> None:
     begin(cell, server)
     assert [count_after(cell, []), count_after(cell, [6, 200, 1, 6]), crashes(cell)] == ["1", "2", []]
+
+
+def test_a_server_under_a_shell_lives_on_after_weeks(cell: DaemonCell) -> None:
+    begin(cell, "shell")
+    assert [count_after(cell, []), count_after(cell, [16 * 86_400, 1]), crashes(cell)] == ["1", "2", []]
