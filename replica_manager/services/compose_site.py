@@ -5,7 +5,7 @@ import shlex
 import shutil
 import stat
 import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -119,7 +119,7 @@ def create_compose_site(
         service = load_description(directory / DESCRIPTION_FILE)
         _refuse_exposed_files(draft, service, directory)
         _require_no_refusal(project, notes)
-        verdict = judge(service, directory / SECRETS_DIRECTORY_NAME, image, _facts(draft, has_image=image is not None))
+        verdict = judge(service, directory / SECRETS_DIRECTORY_NAME, image, [] if image else [_base_fact(draft)])
         undo.pop_all()
     add_file_imports(draft)
     report = _report(draft, origin) + f"{verdict.render()}\n\n"
@@ -186,12 +186,10 @@ def _examine(draft: Draft, image_dir: str, progress: Report | None, undo: ExitSt
     return image
 
 
-def _facts(draft: Draft, *, has_image: bool) -> Iterator[Fact]:
-    """Yield the facts for the verdict that the description does not keep."""
-    services = draft.project.services
-    if not has_image:
-        base = image_of(draft.project, services[draft.application]).repository
-        yield Fact("base", base, f"{draft.application} is based on the image {base}")
+def _base_fact(draft: Draft) -> Fact:
+    """Return what the verdict knows of an image that was not fetched."""
+    base = image_of(draft.project, draft.project.services[draft.application]).repository
+    return Fact("base", base, f"{draft.application} is based on the image {base}")
 
 
 def _require_no_refusal(project: Project, notes: Notes) -> None:

@@ -19,19 +19,18 @@ from images.services.schema import ServiceDescription
 from replica_manager.services.container_programs import final_commands
 
 Source = Literal[
-    "npm", "npm-direct", "python", "gem", "composer", "jar", "go", "crate", "file",
-    "program", "option", "jvm", "base", "proxy", "variable", "image-variable", "protocol",
+    "npm", "python", "gem", "composer", "jar", "crate", "file",
+    "program", "option", "jvm", "base", "variable", "image-variable", "protocol",
 ]  # fmt: skip
 
 _READ_BYTES_MAX: Final = 512 << 20
-"""The budget for one image. A read costs the size that it asks for, and each name or line found `_NAME_COST_BYTES`."""
+"""The budget for one image. A read costs the size that it asks for, and each name found `_NAME_COST_BYTES`."""
 _NAME_COST_BYTES: Final = 1024
 _TEXT_BYTES_MAX: Final = 256 << 10
 _CHUNK_BYTES: Final = 4 << 20
 _NAME_CHARACTERS_MAX: Final = 300
-"""Bounds the time of a pattern. Longer variables and lines are cut, and longer paths lose their start."""
+"""Bounds the time of a pattern. Longer variables are cut, and longer paths lose their start."""
 _PACKAGES: Final[dict[Source, tuple[str, re.Pattern[str]]]] = {
-    "npm": ("the npm package", re.compile(r"/node_modules/((?:@[^/]+/)?[^/]+)/package\.json$")),
     "python": ("the Python package", re.compile(r"-packages/([\w.]+)(?:-[^/]*)?\.(?:dist|egg)-info(?:/[^/]+)?$")),
     "gem": ("the gem", re.compile(r"/specifications/([\w.-]+?)-[0-9][^/]*\.gemspec$")),
     "composer": ("the Composer package", re.compile(r"/vendor/([^/]+/[^/]+)/composer\.json$")),
@@ -42,7 +41,6 @@ _TOOLS: Final = re.compile(r"/node_modules/(?:npm|yarn|pnpm|corepack|pm2)/|/\.(?
 _MANIFEST: Final = re.compile(
     r"(?:(?!.*/node_modules/).*|/usr(?:/local)?/lib/node_modules/(?:@[^/]+/)?[^/]+)/package\.json"
 )
-_PROXY_FILE: Final = re.compile(r"/etc/(?:nginx|apache2|httpd|caddy)/(?!.*(?:-available/|\.sample$|mime\.types$)).*")
 _NESTED_JAR: Final = re.compile(rb"-INF/lib/([\w.-]{1,100}?)-[0-9][\w.-]{0,50}\.jar")
 _COVERED: Final = re.compile(
     r"(?:node|python|ruby|perl|php|java|apache2|httpd|nginx)(?:js|-fpm)?[0-9.]*|uvx?|mise|pixi"
@@ -57,10 +55,7 @@ _RUNTIMES: Final = {
     "C++ with std::random_device": b"_ZNSt13random_device",
 }
 """Text that reveals a program's runtime. The first match counts, since a runtime may be built on a later one."""
-_LIBRARIES: Final[dict[str, tuple[Source, str, re.Pattern[bytes]]]] = {
-    "Go": ("go", "the Go module", re.compile(rb"\ndep\t([!-~]{1,200})\t")),
-    "Rust": ("crate", "the crate", re.compile(rb"/registry/src/[\w.-]{1,80}/([\w-]{1,64}?)-[0-9]{1,9}\.")),
-}
+_CRATE: Final = re.compile(rb"/registry/src/[\w.-]{1,80}/([\w-]{1,64}?)-[0-9]{1,9}\.")
 
 
 class Fact(NamedTuple):
@@ -133,18 +128,16 @@ class ImageEvidence:
         if _COVERED.fullmatch(name) or not self._read(path).startswith(b"\x7fELF"):
             return
         runtimes: set[str] = set()
-        libraries: dict[str, set[bytes]] = {runtime: set() for runtime in _LIBRARIES}
+        crates: set[bytes] = set()
         for start in range(0, self._tree.size(path), _CHUNK_BYTES):
             if not (chunk := self._read(path, _CHUNK_BYTES + _NAME_CHARACTERS_MAX, start)):
                 break
             runtimes |= {runtime for runtime, mark in _RUNTIMES.items() if mark in chunk}
-            for runtime, names in libraries.items():
-                names |= set(self._counted(_LIBRARIES[runtime][2].findall(chunk)))
+            crates |= set(self._counted(_CRATE.findall(chunk)))
         runtime = next((name for name in _RUNTIMES if name in runtimes), "")
         yield Fact("program", runtime, f"the command starts {path} ({runtime})")
-        for library in map(bytes.decode, sorted(libraries.get(runtime, ()))):
-            source, noun, _ = _LIBRARIES[runtime]
-            yield Fact(source, library, f"{path} contains {noun} {library}")
+        for crate in map(bytes.decode, sorted(crates if runtime == "Rust" else ())):
+            yield Fact("crate", crate, f"{path} contains the crate {crate}")
 
     def _file(self, path: str) -> Iterator[Fact]:
         end = path[-_NAME_CHARACTERS_MAX:]
@@ -153,11 +146,8 @@ class ImageEvidence:
             if found := pattern.search(end):
                 name = re.sub("[_.]", "-", found[1].lower()) if source == "python" else found[1]
                 yield Fact(source, name, f"{noun} {name} is installed")
-        if _PROXY_FILE.match(path):
-            for line in self._counted(self._read(path).decode(errors="replace").split("\n")):
-                yield Fact("proxy", line[:_NAME_CHARACTERS_MAX].partition("#")[0], f"{path} forwards WebSockets")
-        elif path.endswith("/package.json") and _MANIFEST.fullmatch(path):
-            yield from (Fact("npm-direct", name, f"{path} depends on {name}") for name in self._dependencies(path))
+        if path.endswith("/package.json") and _MANIFEST.fullmatch(path):
+            yield from (Fact("npm", name, f"{path} depends on {name}") for name in self._dependencies(path))
         elif path.endswith((".jar", ".war")):  # A ZIP file ends with the names of its members.
             start = max(self._tree.size(path) - _TEXT_BYTES_MAX, 0)
             for name in map(bytes.decode, self._counted(_NESTED_JAR.findall(self._read(path, start=start)))):

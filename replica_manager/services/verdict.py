@@ -14,7 +14,6 @@ from typing import Final, Literal, NamedTuple
 
 from images.containers.cache import ContainerImage
 from images.services.schema import ServiceDescription
-from images.services.web_presets import web_tier
 from replica_manager.services.evidence import Fact, ImageEvidence, Source, description_facts
 from replica_manager.system.manual import locate_pages
 
@@ -66,11 +65,8 @@ def _runtime(subject: str, certain: dict[Source, str], possible: dict[Source, st
 
 
 _SQL: Final = "switch to PostgreSQL or MariaDB"
-_STREAM_SETTING: Final = (
-    r"(?!\w*(disable|_no_))(\w*_)?(web_?sockets?|socket_?io|action_?cable)(_\w*)?=.*|[^=]*=wss?://.*"
-)
-# Libraries that frameworks install whether or not they are used are no signs. Examples are Python's `websockets`, the
-# gem `actioncable`, Go's driver for MongoDB, and the clients of S3, Memcached, Elasticsearch and AMQP.
+# Libraries that frameworks install whether or not they are used are no signs. Examples are Go's driver for MongoDB, and
+# the clients of S3, Memcached, Elasticsearch and AMQP.
 _SIGNS: Final = (
     _Limit(
         "start",
@@ -89,30 +85,6 @@ _SIGNS: Final = (
         {},
     ),
     _Limit(
-        "stream",
-        "WebSockets and event streams",
-        "they get 501, so live updates fail; a page that falls back to long polling delays all other clients",
-        "use a kept server that is not limited to one worker, or switch them off; see docs/reference/streams.md",
-        {},
-        {
-            "npm": r"socket\.io|sockjs|express-ws|@fastify/websocket|@nestjs/websockets|graphql-ws|y-websocket"
-            r"|@hocuspocus/server|sails-hook-sockets|better-sse",
-            "npm-direct": r"ws|uwebsockets\.js",
-            "python": "channels|python-socketio|flask-sock(ets|etio)?|flask-sse|sse-starlette|django-eventstream"
-            "|gevent-websocket|streamlit|jupyter-server",
-            "gem": "faye-websocket|message_bus|anycable(-rails)?|stimulus_reflex",
-            "composer": "cboden/ratchet|laravel/reverb|beyondcode/laravel-websockets|symfony/mercure",
-            "jar": "spring-websocket|atmosphere-runtime|cometd-java-server.*|quarkus-websockets.*",
-            "go": r"github\.com/((gorilla|coder)/websocket|gobwas/ws|olahol/melody|r3labs/sse)(/v\d+)?"
-            r"|nhooyr\.io/websocket",
-            "crate": "(tokio-)?tungstenite|actix-ws|actix-web-actors|rocket_ws",
-            "file": r".*/(app/channels/\w+_channel\.rb|lib/phoenix_live_view-[^/]*/ebin/phoenix_live_view\.app)",
-            "proxy": r".*(\$http_upgrade|websocket|\bwss?://).*",
-            "variable": _STREAM_SETTING,
-            "image-variable": _STREAM_SETTING,
-        },
-    ),
-    _Limit(
         "protocol",
         "connections to other servers",
         "a cell can only send mail and make HTTP calls, so requests that need this server fail",
@@ -126,7 +98,7 @@ _SIGNS: Final = (
         _SQL,
         r"mongodb(\+srv)?",
         {
-            "npm-direct": "mongodb|mongoose",
+            "npm": "mongodb|mongoose",
             "python": "mongoengine|motor|flask-pymongo",
             "gem": "mongoid",
             "composer": "mongodb/laravel-mongodb|doctrine/mongodb-odm",
@@ -172,7 +144,7 @@ class Objection:
     """A limit of a cell that the application reaches, or may reach."""
 
     limit: str
-    """`start`, `stream`, `protocol`, `store` or `randomness`."""
+    """`start`, `protocol`, `store` or `randomness`."""
     subject: str
     is_certain: bool
     evidence: tuple[str, ...]
@@ -206,10 +178,7 @@ def judge(
     """Return the verdict on a service, given the directory of its secrets and the image of its container."""
     inside = ImageEvidence(image, service) if image else None
     patterns: dict[Source, list[tuple[re.Pattern[str], int, bool]]] = {}
-    has_streams = service.is_kept and (service.container is not None or not web_tier(service).has_one_worker)
     for index, limit in enumerate(_SIGNS):
-        if limit.name == "stream" and has_streams:
-            continue
         for is_certain, signs in ((True, limit.certain), (False, limit.possible)):
             for source, pattern in signs.items():
                 patterns.setdefault(source, []).append((re.compile(pattern, re.I | re.S), index, is_certain))

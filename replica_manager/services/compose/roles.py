@@ -101,12 +101,6 @@ def has_same_image(one: Service, other: Service) -> bool:
     return bool(one.get("image", "a").removesuffix(":latest") == other.get("image", "b").removesuffix(":latest"))
 
 
-def is_proxy(service: Service) -> bool:
-    """Return whether a service's `image` is named like a reverse proxy."""
-    product = _image(service.get("image", "")).product
-    return bool(re.fullmatch(_PRODUCTS["proxy"], product) or _OWN_PROXY.fullmatch(product))
-
-
 def is_scheduler(service: Service) -> bool:
     return bool(_SCHEDULER.search(" ".join(command_of(service))))
 

@@ -27,8 +27,9 @@ from replica_manager.services.verdict import Verdict, judge
 from tests.containers.local_images import TOOLS, Files, link, write_archive, write_image
 from tests.containers.resolved_images import DYNAMIC
 
-STREAM = "May not work: WebSockets and event streams"
-SOCKET_IO = {"app/node_modules/socket.io/package.json": "{}"}
+MONGO = "May not work: MongoDB"
+MONGOID = {"bundle/specifications/mongoid-9.0.3.gemspec": ""}
+RUST = DYNAMIC + b"RUST_BACKTRACE"
 GO = DYNAMIC + b"\xff Go buildinf:"
 
 
@@ -58,17 +59,12 @@ def fat_jar(member: str) -> bytes:
 @pytest.mark.parametrize(
     ("files", "heading", "evidence"),
     [
-        (SOCKET_IO, STREAM, "npm package socket.io"),
-        ({"app/package.json": '{"dependencies": {"ws": "8"}}'}, STREAM, "/app/package.json depends on ws"),
-        ({"usr/local/lib/node_modules/a/package.json": '{"dependencies": {"ws": "8"}}'}, STREAM, "depends on ws"),
-        ({"v/site-packages/Flask_SocketIO-5.3.dist-info/METADATA": ""}, STREAM, "package flask-socketio"),
-        ({"bundle/specifications/faye-websocket-0.11.3.gemspec": ""}, STREAM, "gem faye-websocket"),
-        ({"rails/app/channels/room_channel.rb": ""}, STREAM, "room_channel.rb"),
-        ({"var/www/vendor/laravel/reverb/composer.json": ""}, STREAM, "laravel/reverb"),
-        ({"a.jar": fat_jar("BOOT-INF/lib/spring-websocket-6.1.2.jar")}, STREAM, "/a.jar contains the jar spring-web"),
-        ({"app/main": GO + b"\ndep\tgithub.com/gorilla/websocket\tv1.5.3\n"}, STREAM, "gorilla/websocket"),
-        ({"etc/nginx/conf.d/a.conf": "proxy_set_header Upgrade $http_upgrade;"}, STREAM, "a.conf forwards"),
-        ({"app/package.json": '{"dependencies": {"mongoose": "8"}}'}, "May not work: MongoDB", "mongoose"),
+        (MONGOID, MONGO, "gem mongoid"),
+        ({"usr/local/lib/node_modules/a/package.json": '{"dependencies": {"mongodb": "8"}}'}, MONGO, "on mongodb"),
+        ({"v/site-packages/Flask_PyMongo-3.0.dist-info/METADATA": ""}, MONGO, "package flask-pymongo"),
+        ({"var/www/vendor/doctrine/mongodb-odm/composer.json": ""}, MONGO, "doctrine/mongodb-odm"),
+        ({"a.jar": fat_jar("BOOT-INF/lib/spring-data-mongodb-4.1.2.jar")}, MONGO, "/a.jar contains the jar spring-"),
+        ({"app/package.json": '{"dependencies": {"mongoose": "8"}}'}, MONGO, "/app/package.json depends on mongoose"),
         ({"app/lib/h2-2.2.224.jar": ""}, "May not work: a database or an index inside the JVM", "jar h2"),
         ({"app/erts-15.2/bin/beam.smp": ""}, "May not work: random numbers of Erlang or Elixir", "beam.smp"),
         ({"app/libcoreclr.so": ""}, "May not work: random numbers of .NET", "libcoreclr.so"),
@@ -107,16 +103,12 @@ def test_what_working_images_commonly_have_is_no_sign() -> None:
         "app/main": "#!/bin/sh\nexec uv run python3 -s a.py",
         "bin/uv": DYNAMIC + b"RUST_BACKTRACE",
         "bin/unused": DYNAMIC + b"deno_core",
-        "app/package.json": '{"devDependencies": {"ws": "8"}}',
-        "app/node_modules/jsdom/package.json": '{"dependencies": {"ws": "8"}}',
-        "app/node_modules/ws/package.json": "{}",
-        "usr/lib/node_modules/pm2/node_modules/socket.io/package.json": "{}",
-        "app/app/channels/application_cable/channel.rb": "",
-        "bundle/specifications/actioncable-8.0.0.gemspec": "",
-        "v/site-packages/websockets-13.dist-info/METADATA": "",
-        "etc/nginx/nginx.conf": "# proxy_set_header Upgrade $http_upgrade;",
+        "app/package.json": '{"dependencies": {"socket.io": "4"}, "devDependencies": {"mongodb": "8"}}',
+        "app/node_modules/orm/package.json": '{"dependencies": {"mongodb": "8"}}',
+        "app/node_modules/mongodb/package.json": "{}",
+        "usr/lib/node_modules/pm2/package.json": '{"dependencies": {"mongodb": "8"}}',
     }
-    variables = {"WEBSOCKET_ENABLED": "false", "DISABLE_WEBSOCKETS": "1", "S3_BUCKET": "", "CACHE_DRIVER": "redis"}
+    variables = {"ENABLE_WEBSOCKETS": "true", "MONGO_HOST": "none", "S3_BUCKET": "", "CACHE_DRIVER": "redis"}
     assert verdict(files, inherited={"S3_BUCKET": "a"}, environment=variables) == Verdict("image", ())
     assert not verdict({"app/main": GO + b"RUST_BACKTRACE\ndep\tgithub.com/lib/pq\tv1\n"}).objections
 
@@ -134,7 +126,6 @@ def test_no_example_gets_an_objection(template: str) -> None:
         ("APP_ELASTICSEARCH_HOSTS", "hunter2", "May not work: a search server"),
         ("FILES", "s3://hunter2", "May not work: S3"),
         ("CACHE_DRIVER", "memcached", "May not work: Memcached"),
-        ("ENABLE_WEBSOCKETS", "true", STREAM),
     ],
 )
 def test_a_variable_is_named_without_its_value(name: str, value: str, heading: str) -> None:
@@ -148,14 +139,14 @@ def test_a_variable_is_named_without_its_value(name: str, value: str, heading: s
 
 
 def test_a_start_through_s6_overlay_comes_first_unless_it_is_overridden() -> None:
-    files = {"init": "#!/bin/sh\nexec s6-overlay-suexec", **SOCKET_IO}
-    assert [one.limit for one in verdict(files, "/init").objections] == ["start", "stream"]
-    assert [one.limit for one in verdict(files, "/init", container={"command": ["a"]}).objections] == ["stream"]
+    files = {"init": "#!/bin/sh\nexec s6-overlay-suexec", **MONGOID}
+    assert [one.limit for one in verdict(files, "/init").objections] == ["start", "store"]
+    assert [one.limit for one in verdict(files, "/init", container={"command": ["a"]}).objections] == ["store"]
 
 
-def test_a_module_is_found_across_the_end_of_a_read() -> None:
-    program = GO.ljust((4 << 20) - 9, b"\0") + b"\ndep\tnhooyr.io/websocket\tv1\n"
-    assert headings(verdict({"app/main": program}).render()) == [STREAM]
+def test_a_crate_is_found_across_the_end_of_a_read() -> None:
+    program = RUST.ljust((4 << 20) - 9, b"\0") + b"/registry/src/index/mongodb-3.1.0/"
+    assert headings(verdict({"app/main": program}).render()) == [MONGO, "May not work: random numbers of Rust"]
 
 
 def test_text_from_an_image_stays_text() -> None:
@@ -174,10 +165,10 @@ def test_a_hostile_image_is_read_in_part_and_the_verdict_says_so(is_program: boo
     same = {"type": b"1", "linkname": "a"}
     files = {"a": manifest, **{f"{index}/package.json": same for index in range(3000)}}
     started = time.process_time()
-    found = verdict(({"app/main": GO + b"\ndep\ta\t" * (4 << 20)} if is_program else files) | SOCKET_IO)
+    found = verdict(({"app/main": GO + b"/registry/src/a/b-1." * (1 << 20)} if is_program else files) | MONGOID)
     assert time.process_time() - started < 20
     assert found.examined == "part-of-image"
-    assert headings(found.render()) == [STREAM]
+    assert headings(found.render()) == [MONGO]
 
 
 def test_a_large_program_is_not_held_in_memory() -> None:
@@ -201,15 +192,9 @@ def convert(services: dict[str, Any], *options: str) -> str:
 
 def test_a_compose_file_alone_gives_a_verdict() -> None:
     Path("Dockerfile").write_text("FROM oven/bun:1")
-    report = convert({"web": {"build": ".", "ports": [80], "environment": {"WEBSOCKETS_ENABLED": "true"}}})
+    report = convert({"web": {"build": "."}})
     assert headings(report) == ["May not work: random numbers of Bun"]
     assert "Verdict, from the settings alone:" in report
-
-
-def test_only_a_server_without_streams_gets_an_objection_to_them() -> None:
-    assert not verdict(SOCKET_IO, server="kept").objections
-    keys = {"name": "a", "gunicorn": {"app": "a:b", "directory": "/a"}, "environment": {"WEBSOCKETS": "1"}}
-    assert headings(judge(msgspec.convert(keys, ServiceDescription), Path("secrets")).render()) == [STREAM]
 
 
 @pytest.mark.parametrize(
@@ -254,11 +239,9 @@ def test_check_repeats_the_verdict_on_a_secret_and_succeeds() -> None:
 @pytest.mark.slow
 @pytest.mark.needs(*TOOLS)
 def test_new_and_the_build_give_the_verdict_on_an_image() -> None:
-    write_image(
-        Path("app.tar").absolute(), {"main": DYNAMIC, "libcoreclr.so": ""}, Cmd=["/main"], ExposedPorts={"80": {}}
-    )
+    write_image(Path("app.tar").absolute(), {"main": DYNAMIC, **MONGOID}, Cmd=["/main"], ExposedPorts={"80": {}})
     report = CliRunner().invoke(new, ["shop", "--from", "docker-archive:app.tar"], catch_exceptions=False).output
-    assert headings(report) == ["May not work: random numbers of .NET"]
+    assert headings(report) == [MONGO]
 
     def stop(found: Verdict) -> None:
         raise InterruptedError(found.render())
