@@ -98,8 +98,8 @@ def events_in(encoded: bytes) -> Iterator[Event]:
 
 PREFIX = OPERATOR_PREFIX + b"visit\r\n"
 """A visit begins like an operator's request, so every release refuses it from a client."""
-_VISIT = re.compile(re.escape(PREFIX) + rb"([0-9a-f]{16}) ([01])\r\n")
-_VISITED = re.compile(rb"HTTP/1\.1 200 OK\r\n.*?\r\n\r\n(\w*) (\d+) ([01]) ([01])\r\n", re.DOTALL)
+_VISIT = re.compile(re.escape(PREFIX) + rb"([0-9a-f]{16}) ([01]) ([\w.]{0,64})\r\n")
+_VISITED = re.compile(rb"HTTP/1\.1 200 OK\r\n.*?\r\n\r\n(\w*) (\d+) ([01]) ([01]) ([\w.]*)\r\n", re.DOTALL)
 
 
 class Visit(NamedTuple):
@@ -109,16 +109,18 @@ class Visit(NamedTuple):
     events: bytes = b""
     starts_over: bool = False
     """The listener may have missed output, so its lease must end, with all its streams."""
+    receipt: str = ""
+    """That of its last visit."""
 
     def encode(self) -> bytes:
         """Return the payload."""
-        return PREFIX + b"%b %d\r\n" % (self.listener.encode(), self.starts_over) + self.events
+        return PREFIX + f"{self.listener} {self.starts_over:d} {self.receipt}\r\n".encode() + self.events
 
 
 def decode_visit(payload: bytes) -> Visit | None:
     """Return None for any other request."""
     found = _VISIT.match(payload)
-    return Visit(found[1].decode(), payload[found.end() :], found[2] == b"1") if found else None
+    return Visit(found[1].decode(), payload[found.end() :], found[2] == b"1", found[3].decode()) if found else None
 
 
 class Visited(NamedTuple):
@@ -131,11 +133,13 @@ class Visited(NamedTuple):
     """If not, the listener must bring it again."""
     has_more: bool
     events: bytes
+    receipt: str = ""
+    """Says how much output the lease has handed out."""
 
     def reply(self) -> HttpReply:
         """Return the reply to the visit."""
-        line = b"%b %d %d %d\r\n" % (self.token.encode(), self.sequence, self.has_taken_input, self.has_more)
-        return HttpReply(200, b"OK", [], [line, self.events])
+        line = f"{self.token} {self.sequence} {self.has_taken_input:d} {self.has_more:d} {self.receipt}\r\n"
+        return HttpReply(200, b"OK", [], [line.encode(), self.events])
 
 
 def decode_visited(reply: bytes) -> Visited | None:
@@ -143,7 +147,8 @@ def decode_visited(reply: bytes) -> Visited | None:
     found = _VISITED.match(reply)
     if found is None:
         return None
-    return Visited(found[1].decode(), int(found[2]), found[3] == b"1", found[4] == b"1", bytes(reply[found.end() :]))
+    token, sequence, has_taken_input, has_more, receipt = (field.decode() for field in found.groups())
+    return Visited(token, int(sequence), has_taken_input == "1", has_more == "1", bytes(reply[found.end() :]), receipt)
 
 
 # ── rings ──

@@ -72,6 +72,7 @@ class StreamVisits:
         self._visit: Visit | None = None
         """The one that is under way, or that must be repeated."""
         self._is_waiting = self._is_wanted = self._renews = self._has_stopped = False
+        self._receipt = ""
         self._visited = -1
         """The position of the last visit."""
         self._rung: set[int] = set()
@@ -171,7 +172,7 @@ class StreamVisits:
     def _maybe_visit(self) -> None:
         if self._is_waiting or self._has_stopped or not (self._is_wanted or self._rung or self.is_busy):
             return
-        self._visit = self._visit or Visit(self.listener, self._take_input())
+        self._visit = self._visit or Visit(self.listener, self._take_input(), receipt=self._receipt)
         self._is_waiting, self._is_wanted = True, False
         self._rung.clear()
         self._sent_count += 1
@@ -232,8 +233,8 @@ class StreamVisits:
     def _on_visited(self, visited: Visited) -> None:
         assert self._visit is not None
         is_repeated = bool(self._visit.events) and not visited.has_taken_input
-        self._visit = self._visit if is_repeated else None
-        self._visited = visited.sequence
+        self._visit = self._visit._replace(receipt=visited.receipt) if is_repeated else None
+        self._visited, self._receipt = visited.sequence, visited.receipt
         self._rung = {sequence for sequence in self._rung if sequence >= visited.sequence}
         self._is_wanted |= visited.has_more
         for event in streams.events_in(visited.events):

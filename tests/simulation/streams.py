@@ -28,7 +28,7 @@ from replica_manager.protocol.requests import Outcome, Submission
 HANDSHAKE = b"GET / HTTP/1.1\r\nUpgrade: websocket\r\n\r\n"
 SWITCH = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 BATCH_BYTES = 300
-WEIGHTS = {"open": 30, "send": 80, "write": 160, "leave": 6, "end": 6, "hold": 4, "crash": 1}
+WEIGHTS = {"open": 30, "send": 80, "write": 160, "leave": 6, "end": 6, "hold": 4, "crash": 1, "restore": 1}
 FAULTY_S, QUIET_S = 90.0, 3.0 * streams.LEASE_S
 
 
@@ -84,6 +84,7 @@ class Simulation:
         self._description = Description("chat", "unix:" + self._path)
         self._now_s, self._timers, self._numbers = 0.0, [], itertools.count(1)
         self._stored: dict[str, bytes] = {}
+        self._backups: list[dict[str, bytes]] = [{}]
         self._life, self._table, self._bell = 1, StreamTable(), visits.Bell()
         self._held_until_s = 0.0
         self._late: dict[ClientId, bytes] = {}
@@ -126,6 +127,9 @@ class Simulation:
         link, data = self._chance.choice(live) if live else None, self._chance.randbytes(self._chance.choice([5, 900]))
         if kind == "hold":
             self._held_until_s = self._now_s + 2
+        elif kind == "restore":
+            self._crash()
+            self._stored = dict(self._chance.choice(self._backups[-5:]))
         elif kind == "crash":
             self._crash()
         elif kind == "open" or link is None:
@@ -188,6 +192,7 @@ class Simulation:
         reply = visits.answer(visit, leases, context, BATCH_BYTES, not is_held) if visit else http.MALFORMED
         for key, value in leases.writes().items():
             self._stored.pop(key) if value is None else self._stored.update({key: value})
+        self._backups.append(dict(self._stored))
         for ring in self._bell.rings(leases, self._table.waiting_listeners, self._life, 2**62, context):
             for listener in self._listeners * (not self._is_faulty(0.2)):
                 self._soon(partial(listener.on_news, True, ring.encode()))

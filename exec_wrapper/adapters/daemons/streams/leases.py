@@ -28,6 +28,9 @@ class Lease(NamedTuple):
     life: int
     """The number of the server's life. In any other, the lease only has output left."""
     seen_us: int
+    origin: str
+    """Its first token."""
+    take_count: int = 0
     first: int = 0
     end: int = 0
     """The range of the numbers of its output."""
@@ -59,6 +62,16 @@ class Leases:
         lease = self.by_listener.get(listener)
         return lease.token if lease and lease.life == self._life else ""
 
+    def receipt(self, listener: str) -> str:
+        """Return what the listener shows at its next visit."""
+        lease = self.by_listener.get(listener)
+        return f"{lease.origin}.{lease.take_count}" if lease else ""
+
+    def is_behind(self, listener: str, receipt: str) -> bool:
+        """Return whether the listener has taken output that the lease does not know of, as after a restore."""
+        lease, (origin, _, count) = self.by_listener.get(listener), receipt.partition(".")
+        return lease is not None and origin == lease.origin and count.isdecimal() and int(count) > lease.take_count
+
     def has_room(self, listener: str) -> bool:
         """Return whether `grant` may be called."""
         return listener in self.by_listener or len(self.by_listener) < LISTENERS_MAX
@@ -66,8 +79,9 @@ class Leases:
     def grant(self, listener: str) -> str:
         """Return the token for a new stream."""
         if not self.token(listener):
-            lease = self.by_listener.get(listener) or Lease(listener, "", 0, self._context.timestamp_us)
-            self.by_listener[listener] = lease._replace(token=new_id(self._context, -1), life=self._life)
+            token = new_id(self._context, -1)
+            lease = self.by_listener.get(listener) or Lease(listener, "", 0, self._context.timestamp_us, token)
+            self.by_listener[listener] = lease._replace(token=token, life=self._life)
         self.renew(listener)
         return self.token(listener)
 
@@ -109,6 +123,7 @@ class Leases:
             taken += events
             first += 1
         lease = lease._replace(first=first, waiting_bytes=lease.waiting_bytes - len(taken))
+        lease = lease._replace(take_count=lease.take_count + bool(taken))
         self.by_listener[listener] = lease if lease.waiting_bytes else lease._replace(first=0, end=0)
         return bytes(taken)
 

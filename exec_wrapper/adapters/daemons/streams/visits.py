@@ -16,7 +16,7 @@ def batch_bytes(result_bytes_max: int) -> int:
 
 def begin(visit: Visit, leases: Leases) -> None:
     """Change the lease of a listener that has come."""
-    if visit.starts_over:
+    if visit.starts_over or leases.is_behind(visit.listener, visit.receipt):
         leases.end(visit.listener)
     leases.renew(visit.listener)
 
@@ -27,7 +27,8 @@ def answer(
     """Hand out the listener's output. No visit gets it again (H4)."""
     events, lease = leases.take(visit.listener, bytes_max), leases.by_listener.get(visit.listener)
     has_more = lease is not None and lease.waiting_bytes > 0
-    return Visited(leases.token(visit.listener), context.sequence, has_taken_input, has_more, events).reply()
+    token, receipt = leases.token(visit.listener), leases.receipt(visit.listener)
+    return Visited(token, context.sequence, has_taken_input, has_more, events, receipt).reply()
 
 
 class Bell:
