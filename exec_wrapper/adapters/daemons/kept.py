@@ -266,6 +266,11 @@ class KeptDaemon:
         found = process_table.inspect_all(pid for group in self._groups for pid in process_table.tagged(group.tag))
         return any(info.parent in found for info in found.values())
 
+    @property
+    def running_time_us(self) -> int:
+        """Its clock in the midst of a run. Unlike `time_us`, this differs between replicas."""
+        return self._shim.time_us
+
     def follow_clock(self, now_us: int) -> None:
         """Before a run, set only the daemon's wall clock if an operator has set the agreed time far back or ahead."""
         if self.time_us > now_us + _AHEAD_US_MAX:

@@ -19,7 +19,7 @@ from exec_wrapper.adapters.daemons.lost_writes import LostWrites
 from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
 from exec_wrapper.adapters.daemons.runs import Daemons
-from exec_wrapper.adapters.daemons.steps import Steps, Suspended
+from exec_wrapper.adapters.daemons.steps import STRETCH_US, Steps, Suspended
 from exec_wrapper.adapters.daemons.streams import visits
 from exec_wrapper.adapters.daemons.streams.leases import Leases
 from exec_wrapper.adapters.errors import RequestFailed
@@ -429,8 +429,9 @@ class KeptServer:
         upkeep, service, context = self._upkeep, self._upkeep.service, execution.ordered
         service.shim.set_run_time(context.timestamp_us)
         self._lost = LostWrites(upkeep, server)
+        is_far_behind = context.timestamp_us - max(server.time_us, self._due_us) > STRETCH_US
         with (
-            service.starting() if is_restart else nullcontext(),
+            service.starting() if is_restart or is_far_behind else nullcontext(),
             server.keeping_sessions(),
             upkeep.exits.open_for(execution, server.calls),
             service.unreplicated.guarded(is_guarded),

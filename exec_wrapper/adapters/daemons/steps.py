@@ -12,6 +12,8 @@ _DRAIN_US, _DRAIN_STEP_US = 5_000_000, 250_000
 _LEAP_US_MAX = 5_000_000
 _APPROACH_US_MAX = 3_600_000_000
 """A longer leap is made at once, since its steps would take longer than a run may."""
+STRETCH_US = 5_000_000
+"""The timers of this much of a walk may work for as long as one request. A longer walk is reported like a start."""
 _BUDGETS_MAX = 8
 """How many budgets of points the timers may use in one walk."""
 
@@ -31,15 +33,20 @@ class Steps:
     def __init__(self, server: KeptDaemon, disk: DiskGuard) -> None:
         self._server, self._disk = server, disk
         self._deadline_s, self._waits_us = 0.0, 0
+        self._allowed_s, self._stretch_end_us = 0.0, 0
         self.due_us = 0
         """The time to its next timer, when `work` last found it idle."""
 
     def allow(self, time_ms: int) -> None:
         """From now on, the server may work for this long, and also wait for this long."""
         self._deadline_s, self._waits_us = time.monotonic() + time_ms / 1000, time_ms * 1000
+        self._allowed_s, self._stretch_end_us = time_ms / 1000, self._server.time_us + STRETCH_US
 
     def _check(self) -> None:
         self._disk.check()
+        if (clock_us := self._server.running_time_us) >= self._stretch_end_us:
+            self._stretch_end_us = clock_us + STRETCH_US
+            self._deadline_s = max(self._deadline_s, time.monotonic() + self._allowed_s)
         if time.monotonic() > self._deadline_s:
             raise RequestTimeout("the server has not become idle in time")
 
