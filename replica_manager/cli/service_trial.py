@@ -15,7 +15,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image import ProgressLine, directory_option, site_catalog
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, print_service_output, progress
-from replica_manager.cli.streams import stop_heartbeat
+from replica_manager.cli.streams import silence, stop_heartbeat
 from replica_manager.system.manual import help_footer
 lazy from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_description
 lazy from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND
@@ -260,7 +260,7 @@ def rehearse(
         address = None if listen is None else parse_address(listen)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--listen") from error
-    traffic = Traffic(recording, har, crawl, paths, address)
+    traffic = Traffic(recording, har, crawl, paths, address, silence)
     place = Path(description) if description_path(Path(description)).exists() else description
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog, settings.cell_files)
@@ -275,8 +275,6 @@ def rehearse(
     with ExitStack() as stack:
         given = None if state is None else stack.enter_context(OpenStateFile(state)).verify()
         image = site.build(catalog, ProgressLine().show)
-        if address is not None:
-            stop_heartbeat()  # it serves the user's browser until Ctrl-C
         session, report = Session(stack.enter_context(disposable_directory("spare-session-"))), progress()
         rehearsal = Rehearsal(lambda: Instance(catalog, image), report, gateway, session)
         try:

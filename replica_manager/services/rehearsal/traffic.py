@@ -1,6 +1,7 @@
 """The traffic sources that the command line selects: a recording, a HAR file, clients and a crawl, in this order."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -29,8 +30,9 @@ class Traffic:
         crawl_count: int = 0,
         paths: Sequence[str] = (),
         listen: Address | None = None,
+        listening: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """`paths` are additional starting points for the crawl.
+        """`paths` are additional starting points for the crawl. `listening` encloses the wait for clients.
 
         Raises:
             ServiceError: the recording or the HAR file is invalid, or the address is in use.
@@ -38,7 +40,7 @@ class Traffic:
         self._recording = None if recording is None else _read_recording(recording)
         self._har = [] if har is None else read_har(har)
         self._crawl_count = crawl_count
-        self._paths = paths
+        self._paths, self._listening = paths, listening
         self._address, self._listener = listen, None if listen is None else listen_at(listen)
 
     def __call__(self, rehearsal: Rehearsal) -> None:
@@ -50,7 +52,7 @@ class Traffic:
             evidence = f"{len(mismatches)} HTTP statuses differ from the recorded ones; the first is {mismatches[0]}"
             rehearsal.warn(Cause.COVERAGE, evidence)
         if self._address is not None and self._listener is not None:
-            with rehearsal.comparing_live():
+            with rehearsal.comparing_live(), self._listening():
                 invitation = f"use the service at http://{self._address.text}/, then press Ctrl-C"
                 serve(self._listener, rehearsal, partial(rehearsal.tell, invitation))
                 rehearsal.tell("comparing your requests on further instances; Ctrl-C stops early, with a report")
