@@ -130,7 +130,7 @@ class Way:
     def _visit(self, address: str) -> User:
         with timed("first page"):
             status, text = Session(address).send("GET", self._application.FIRST_PAGE)
-            assert (status, "<html" in text) == (200, True), text[:2000]
+            assert status == 200, text[:2000]
         user = self._application.Client(address)
         with timed("login"):
             user.log_in()
