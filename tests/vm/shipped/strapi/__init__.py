@@ -1,9 +1,12 @@
 """A project of Strapi with PostgreSQL. It has articles, which a cron task publishes, and uploads."""
 
+import io
 import json
 import struct
 import zlib
 from functools import partial
+
+from PIL import Image
 
 from tests.containers.local_images import base_layer, directory
 from tests.vm.shipped.session import Session
@@ -89,7 +92,13 @@ class Client(Session):
             titles += [one["title"] for one in page]
         assert sorted(titles) == sorted(self._titles)
         for url, picture in self._uploads.items():
-            assert self.send("GET", url) == (200, picture.decode("latin-1"))
+            status, text = self.send("GET", url)
+            assert (status, _pixels(text.encode("latin-1"))) == (200, _pixels(picture))
+
+
+def _pixels(picture: bytes) -> bytes:
+    """Strapi compresses an upload again."""
+    return Image.open(io.BytesIO(picture)).convert("L").tobytes()
 
 
 def _picture(shade: int) -> bytes:
