@@ -48,7 +48,7 @@ def test_a_subscriber_that_stops_and_has_not_written_causes_no_restart(sites: Si
     before = process_of(adapter)
     for _ in range(2):
         reply, update = execute(adapter, stream(SUBSCRIBE))
-        assert (reply.startswith(ENDLESS), b"SPARE" in reply, update) == (True, True, b"")
+        assert (reply.startswith(ENDLESS), b'server = "kept"' in reply, update) == (True, True, b"")
     assert process_of(adapter) == before
 
 
