@@ -87,6 +87,7 @@ _EVERY_MEMBER = (
 _SERVER = (
     *_EVERY_MEMBER,
     "exec_wrapper.errors",
+    "exec_wrapper.protocol.streams",
     *(f"exec_wrapper.protocol.{name}" for name in ("checked_requests", "framing", "identity", "wire")),
     *(f"exec_wrapper.protocol.{name}" for name in ("description", "groups", "http_messages", "operator_requests")),
     *(f"images.{name}" for name in ("catalog", "container_root")),
