@@ -33,7 +33,7 @@ class Steps:
     def __init__(self, server: KeptDaemon, disk: DiskGuard) -> None:
         self._server, self._disk = server, disk
         self._deadline_s, self._waits_us = 0.0, 0
-        self._allowed_s, self._stretch_end_us = 0.0, 0
+        self._allowed_s, self._stretch_end_us, self._walk_end_us = 0.0, 0, 0
         self.due_us = 0
         """The time to its next timer, when `work` last found it idle."""
 
@@ -44,7 +44,7 @@ class Steps:
 
     def _check(self) -> None:
         self._disk.check()
-        if (clock_us := self._server.running_time_us) >= self._stretch_end_us:
+        if self._stretch_end_us <= (clock_us := self._server.running_time_us) <= self._walk_end_us:
             self._stretch_end_us = clock_us + STRETCH_US
             self._deadline_s = max(self._deadline_s, time.monotonic() + self._allowed_s)
         if time.monotonic() > self._deadline_s:
@@ -72,6 +72,7 @@ class Steps:
         """Walk from `leap_us` to `now_us`, and fire each timer at its time. Only a server that stays busy leaps."""
         server, budgets = self._server, _BUDGETS_MAX
         stops_at_call &= not server.calls
+        self._walk_end_us = now_us
         self._approach(leap_us)
         while True:
             began_us = max(leap_us, server.time_us)

@@ -17,8 +17,8 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import READ_WRITE, Shim
 from exec_wrapper.protocol.description import Description
 
-_TOP = re.compile(r".*?/(?:cache|caches|\.cache)/|/(?:tmp|var/tmp|dev/shm)/(?:[^/]+/)?", re.DOTALL)
-"""The directory of the cache that has a path."""
+_TOP = re.compile(r".*?/(?:cache|caches|\.cache)/|/(?:tmp|var/tmp|dev/shm)/[^/]+/", re.DOTALL)
+"""The directory of the cache that has a path. A file directly in /tmp goes alone, as at any cleaning of that."""
 _HARMLESS_ERRORS = {
     errno.ENOENT,  # It is gone.
     errno.ENOTDIR,  # So is its directory.
@@ -108,6 +108,7 @@ class CacheFiles:
         """The stores have changed without the service."""
         _remove(self._tree.remove_with_content, self._settled | self._take_recent())
         self._settled.clear()
+        self._pruned_count = 0
         self._list.unlink(missing_ok=True)
 
     def _take_recent(self) -> set[str]:

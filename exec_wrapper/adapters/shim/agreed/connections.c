@@ -71,7 +71,8 @@ static bool bind_to_agreed_port(int fd, union internet_address own, socklen_t si
         own.four.sin_port = htons(FIRST_AGREED_PORT + number % (65536 - FIRST_AGREED_PORT));
         result = bind_to(fd, &own.any, size);
     }
-    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &reuses, sizeof reuses);
+    /* The connections of a listener inherit the option, and need it too. */
+    if (result || type != SOCK_STREAM) setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &reuses, sizeof reuses);
     return !result;
 }
 

@@ -29,3 +29,19 @@ def test_the_timers_of_a_long_gap_share_no_timeout(monkeypatch, timer_s: int, is
     walk.allow(30_000)
     with pytest.raises(RequestTimeout) if is_crash else nullcontext():
         walk.catch_up(0, 120_000_000)
+
+
+def test_a_server_that_moves_its_own_clock_still_times_out(monkeypatch) -> None:
+    def step(check) -> None:
+        for _ in range(100):
+            server.running_time_us += 10_000_000
+            real.now_s += 1
+            check()
+
+    real = SimpleNamespace(now_s=0, monotonic=lambda: real.now_s)
+    server = SimpleNamespace(time_us=0, running_time_us=0, step=step)
+    monkeypatch.setattr(steps, "time", real)
+    work = steps.Steps(server, SimpleNamespace(check=lambda: None))
+    work.allow(30_000)
+    with pytest.raises(RequestTimeout):
+        work.work()
