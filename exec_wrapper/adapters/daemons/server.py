@@ -3,29 +3,26 @@
 Its record is a `Life`, as for any daemon. Every request changes the history, since the server may remember it (J1).
 """
 
-import logging
 import os
 import resource
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
-from http import HTTPStatus
+from contextlib import contextmanager, nullcontext, suppress
 
 from exec_wrapper.adapters.daemons import rules
 from exec_wrapper.adapters.daemons.clients import DOWN, Clients, Run
 from exec_wrapper.adapters.daemons.companions import Companions
-from exec_wrapper.adapters.daemons.connection import NO_REPLY, ClientConnection
+from exec_wrapper.adapters.daemons.connection import NO_REPLY
 from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
 from exec_wrapper.adapters.daemons.lost_writes import LostWrites
 from exec_wrapper.adapters.daemons.parking import is_cron
 from exec_wrapper.adapters.daemons.rules import Life
 from exec_wrapper.adapters.daemons.runs import Daemons
+from exec_wrapper.adapters.daemons.server_start import ServerStart
 from exec_wrapper.adapters.daemons.steps import STRETCH_US, Steps, Suspended
 from exec_wrapper.adapters.daemons.streams import visits
 from exec_wrapper.adapters.daemons.streams.leases import Leases
 from exec_wrapper.adapters.errors import RequestFailed
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
-from exec_wrapper.adapters.http.exchange import accepts_connections
-from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.outside import losses
 from exec_wrapper.adapters.outside.execution import Execution
@@ -35,14 +32,11 @@ from exec_wrapper.adapters.outside.records import new_id
 from exec_wrapper.adapters.supervisor import NEVER
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
-from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RESTART_JOB, RESUME, RUN, SERVER
 from exec_wrapper.protocol.streams import KEY, RING, STREAMS_MAX, Visit, tag_in
-from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import Notice
 from exec_wrapper.service_adapter import RequestContext
-
-_logger = logging.getLogger(__name__)
 
 Wish = http.HttpRequest | Visit | str
 """A request for the server, a visit, the argument of the job `SERVER`, `RESTART_JOB`, `ANSWER` or `PRECEDE`."""
@@ -57,10 +51,6 @@ _DONE, _HAS_MORE, _HAS_FAILED = (
 )
 _FILES_MAX = 2 * STREAMS_MAX + 96
 """The kernel's default hard limit. The server inherits it, and its nginx needs two files for each stream."""
-_RETRY_PAUSE_US = 200_000
-_RETRIES: dict[int, int] = {HTTPStatus.SERVICE_UNAVAILABLE: 50}
-_CONTAINER_RETRIES = {**_RETRIES, HTTPStatus.BAD_GATEWAY: 300}
-"""How often a start requests a page again, by its status. A server may listen before its application is ready."""
 _LOST = "too few replicas had its memory, as after a power cut or a request on which they differed"
 
 
@@ -69,19 +59,13 @@ class KeptServer:
 
     def __init__(self, upkeep: Upkeep, keeper: Keeper, daemons: Daemons) -> None:
         self._upkeep, self._keeper, self._ledger, self._daemons = upkeep, keeper, keeper.ledger, daemons
-        self._processes = [spec for spec in upkeep.description.processes if not spec.is_database]
-        self._start_ms = max(spec.ready_timeout_ms for spec in self._processes)
+        self._start = ServerStart(upkeep)
         self._due_us = 0
         """When it has work to do, even if nothing else happens."""
         self._leap_us = 0
         """Shortly before the last command or job, whose changes it must not see at an earlier time (J4)."""
         self._lag_us = 0
         """How far its clock stays behind while a call is open, because it has made that call while catching up."""
-        self._has_listened = False
-        self._pages: list[Request] = []
-        """Those that its start has yet to request."""
-        self._retries: dict[int, int] = {}
-        self._warm_up_failure = ""
         self._companions: Companions
         self._had_cron = False
         """Whether it ran cron when it was last stopped."""
@@ -173,8 +157,8 @@ class KeptServer:
     def end(self, reply: http.HttpReply, now_us: int, failure: str) -> Verdict:
         """End the life as after a crash (J6)."""
         self._daemons.kill(SERVER)
-        if failure != _LOST and not self._has_listened:
-            self._report_start(f"the server does not start: {failure}")
+        if failure != _LOST:
+            self._start.report_end(failure)
         return _verdict(reply, self._daemons.ended(SERVER, self._daemons.life(SERVER), now_us, failure))
 
     def run(self, wish: Wish, execution: Execution, result_bytes_max: int) -> Verdict:
@@ -219,8 +203,8 @@ class KeptServer:
     def _work(self, wish: Wish, execution: Execution, run: Run) -> tuple[http.HttpReply | None, Ending, bool]:
         """Take all steps of a run. Return the reply, the ending, and whether the server has got an answer."""
         server, steps = run.server, run.steps
-        starts_daemons = self._has_listened and wish in _TICKS and bool(self._companions.startable())
-        is_guarded, is_restart = self._has_listened and not starts_daemons, not self._has_listened or wish in _STOPS
+        starts_daemons = self._start.is_over and wish in _TICKS and bool(self._companions.startable())
+        is_guarded, is_restart = self._start.is_over and not starts_daemons, not self._start.is_over or wish in _STOPS
         with self._stepping(server, execution, is_guarded, is_restart):
             if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
                 self._companions.start()
@@ -234,7 +218,7 @@ class KeptServer:
             if not ending.has_exited:
                 self._companions.reap()
             self._lost.check_background()
-            failure = "" if wish in _STOPS or ending.is_cut else self._exit()
+            failure = "" if wish in _STOPS or ending.is_cut else self._start.first_exit(server)
             if failure := failure or self._lost.of_open_file:
                 reply, ending = reply or NO_REPLY, self._clients.stop_server(steps, ending)._replace(failure=failure)
                 self._close_client()
@@ -244,11 +228,11 @@ class KeptServer:
         return reply, ending, has_answer
 
     def _note_ending(self, server: KeptDaemon, ending: Ending, now_us: int) -> None:
-        if ending.is_cut and not (self._has_listened or server.calls):  # The start goes on in the next run.
+        if ending.is_cut and not (self._start.is_over or server.calls):  # The start goes on in the next run.
             self._upkeep.service.report_start(True)
         server.cut_us = now_us if ending.is_cut else None
         self._due_us = 0 if ending.is_cut else server.time_us + ending.due_us
-        if self._has_listened:
+        if self._start.is_over:
             self._due_us = min(self._due_us, self._companions.due_us)
 
     def _hand_over(self, wish: Wish, run: Run, ending: Ending, context: RequestContext) -> http.HttpReply | None:
@@ -270,11 +254,9 @@ class KeptServer:
     def _begin(self, life: Life, context: RequestContext) -> Life:
         """Start the server. If the last life had cron, the daemons start with it, and the clock catches up (J8)."""
         self.close()
-        self._has_listened, self._had_cron, self._parked = False, False, ""
+        self._had_cron, self._parked = False, ""
         description = self._upkeep.description
-        self._clients = Clients(description)
-        self._pages, self._warm_up_failure = [*description.warm_up] or [Request("/")] * bool(description.container), ""
-        self._retries = dict(_CONTAINER_RETRIES if description.container else _RETRIES)
+        self._clients, self._start = Clients(description), ServerStart(self._upkeep)
         server = self._daemons.start(SERVER, life, context)
         if not life.not_before_us:  # A graceful restart takes no time on its clock, so schedulers skip nothing.
             server.time_us = rules.first_time_us(life, context.timestamp_us, catches_up=True)
@@ -320,9 +302,9 @@ class KeptServer:
             return None, ending._replace(is_cut=True)
         if wish in _STOPS and not ending.has_exited:
             return self._stop(run.steps)
-        if not (self._has_listened or ending.has_exited or ending.is_cut):
+        if not (self._start.is_over or ending.has_exited or ending.is_cut):
             with suppress(Suspended):
-                self._await_start(run)
+                self._start.complete(run, self._clients)
             ending = run.steps.finish()
         if isinstance(wish, Visit) and wish.events:
             self._clients.streams.take_input(wish, run.now_us, self._ledger.refuses_writes)
@@ -330,8 +312,8 @@ class KeptServer:
         return reply or (_HAS_MORE if ending.is_cut else _DONE), ending
 
     def _answer(self, run: Run, request: http.HttpRequest, ending: Ending) -> tuple[http.HttpReply, Ending]:
-        if not self._has_listened:  # What a start writes outside the stores, the next start writes again.
-            if not self._await_start(run):
+        if not self._start.is_over:  # What a start writes outside the stores, the next start writes again.
+            if not self._start.complete(run, self._clients):
                 self._close_client()
                 return NO_REPLY, run.steps.finish()
             self._upkeep.service.unreplicated.begin_guard()
@@ -365,8 +347,7 @@ class KeptServer:
         self._daemons.kill(SERVER)
         life = life._replace(is_cron=self._had_cron)
         if wish not in _STOPS:
-            if not self._has_listened:
-                self._report_start(f"the server does not start: {failure}")
+            self._start.report_end(failure)
             return self._daemons.ended(SERVER, life, now_us, failure)
         life = self._daemons.ended(SERVER, life._replace(is_stopping=True), now_us, failure)
         return rules.held(life, now_us) if wish == RESTART_JOB else life._replace(not_before_us=0)
@@ -375,53 +356,10 @@ class KeptServer:
         self._clients.close_present()
         self._request = self._error = None
 
-    def _exit(self) -> str:
-        """Describe the exit of one of the server's processes, if there was one. The others must then stop (J6)."""
-        exits = zip(self._processes, self._daemons.kept(SERVER).statuses, strict=True)
-        texts = (f"process {spec.name} has exited with status {status}" for spec, status in exits if status is not None)
-        return next(texts, "")
-
-    def _await_start(self, run: Run) -> bool:
-        """Wait until every process listens, and request the warm-up pages. Return False if a process exits first."""
-        steps = run.steps
-        steps.allow(self._start_ms)
-        for address in filter(None, (spec.ready_address for spec in self._processes)):
-            while not ((is_idle := steps.work()) and accepts_connections(address)):
-                if is_idle and self._exit():
-                    return False
-                if is_idle and not steps.wait():
-                    raise RequestFailed(f"it does not listen at {address}")
-        while self._pages and not self._exit():
-            self._request_next_page(run)
-        if self._exit():
-            return False
-        self._has_listened = True
-        self._report_start(self._warm_up_failure)
-        return True
-
-    def _request_next_page(self, run: Run) -> None:
-        """A page that waits for a call is not repeated, since that call may be an effect."""
-        description, server, steps, page = self._upkeep.description, run.server, run.steps, self._pages.pop(0)
-        with closing(ClientConnection(description, own_request(page, description), 0)) as connection:
-            status = (self._clients.await_reply(connection, run) or NO_REPLY).status
-        if self._retries.get(status):
-            self._retries[status] -= 1
-            self._pages.insert(0, page)
-            steps.pause(_RETRY_PAUSE_US)
-            if server.calls and server.may_pause():
-                raise Suspended
-        elif status >= HTTPStatus.INTERNAL_SERVER_ERROR and description.warm_up:
-            self._warm_up_failure = f"the warm-up request for {page.path} returned status {status}"
-
-    def _report_start(self, failure: str) -> None:
-        if failure:
-            _logger.warning("%s", failure)
-        self._upkeep.notices.append(Notice(WARM_UP_FAILED, failure))
-
     def _new_steps(self, server: KeptDaemon) -> Steps:
         description = self._upkeep.description
         steps = Steps(server, DiskGuard(description))
-        steps.allow(description.request_timeout_ms if self._has_listened else self._start_ms)
+        steps.allow(description.request_timeout_ms if self._start.is_over else self._start.timeout_ms)
         return steps
 
     @contextmanager
