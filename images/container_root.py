@@ -165,9 +165,9 @@ def _walk(root: Path) -> Iterator[tuple[str, os.stat_result]]:
     yield ".", root.lstat()
     for directory, directories, files in os.walk(root, onerror=_raise):
         directories.sort()
+        prefix = f"{directory}/".removeprefix(f"{root}/")
         for name in sorted((*directories, *files)):
-            path = os.path.join(directory, name)
-            yield os.path.relpath(path, root), os.lstat(path)
+            yield prefix + name, os.lstat(f"{directory}/{name}")
 
 
 def _raise(error: OSError) -> None:

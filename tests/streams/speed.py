@@ -3,7 +3,9 @@
 import asyncio
 import statistics
 import time
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import psutil
 
@@ -11,20 +13,44 @@ from tests.streams.cell import ChatCell
 from tests.streams.clients import http_client, open_websocket
 
 ROUNDS, IDLE_S = 7, 10
+PARTS = {
+    "server run": "managers",
+    " proxy ": "proxies",
+    "adapters serve": "adapters",
+    "spare-supervisor": "supervisors",
+    "server.js": "Node.js",
+}
+"""By a word of the command."""
 
 
 def _spread(values: list[float]) -> str:
     return f"{statistics.median(values):.3g} ({min(values):.3g} to {max(values):.3g})"
 
 
-def _cpu_s(cell: ChatCell) -> float:
+def _cpu_s_by_part(cell: ChatCell) -> Counter[str]:
     tops = [process.pid for process in cell.processes()] + [proxy.process.pid for proxy in cell.proxies]
     processes = {one for pid in tops for top in [psutil.Process(pid)] for one in [top, *top.children(recursive=True)]}
-    total_s = 0.0
+    parts: Counter[str] = Counter()
     for process in processes:
         with suppress(psutil.NoSuchProcess):
-            total_s += sum(process.cpu_times()[:4])
-    return total_s
+            command = " ".join(process.cmdline())
+            part = next((name for word, name in PARTS.items() if word in command), "others")
+            parts[part] += sum(process.cpu_times()[:4])
+    return parts
+
+
+def _cpu_s(cell: ChatCell) -> float:
+    return _cpu_s_by_part(cell).total()
+
+
+@contextmanager
+def _profiled(cell: ChatCell, count: int) -> Iterator[None]:
+    """Print the CPU of each part for one of `count` operations. The idle cell's share is included."""
+    before, own_s = _cpu_s_by_part(cell), time.process_time()
+    yield
+    own = Counter(clients=time.process_time() - own_s)
+    used = _cpu_s_by_part(cell) - before + own
+    print("  ms of CPU:", ", ".join(f"{name} {1000 * used_s / count:.1f}" for name, used_s in used.most_common()))
 
 
 async def _connect(url: str, count: int) -> list:
@@ -71,9 +97,12 @@ async def _request_cost(cell: ChatCell, count: int = 200) -> tuple[float, float]
 
 async def measure(cell: ChatCell) -> None:
     url = cell.proxies[0].url
-    print("share of a processor without a connection:", _spread(await _idle_share(cell)))
+    with _profiled(cell, ROUNDS * IDLE_S):
+        print("share of a processor without a connection:", _spread(await _idle_share(cell)))
     few = await _connect(url, 100)
-    print("ms from a WebSocket to 100 clients:", _spread(await _delivery_ms(few, lambda: few[0].send("x" * 100))))
+    with _profiled(cell, 10 * ROUNDS):
+        times_ms = await _delivery_ms(few, lambda: few[0].send("x" * 100))
+        print("ms from a WebSocket to 100 clients:", _spread(times_ms))
     async with http_client() as client:
         times_ms = await _delivery_ms(few, lambda: client.post(url + "/say", content="x" * 100))
     print("ms from a POST to 100 clients:", _spread(times_ms))

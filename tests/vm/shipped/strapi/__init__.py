@@ -51,7 +51,12 @@ CONFIG = {
     "Cmd": ["npm", "run", "start"],
     "User": "1000:1000",
     "WorkingDir": "/opt/app",
-    "Env": ["PATH=/usr/local/bin:/usr/bin:/bin", "HOME=/home/node", "NODE_ENV=production", "NO_UPDATE_NOTIFIER=1"],
+    "Env": [
+        "PATH=/usr/local/bin:/usr/bin:/bin",
+        "HOME=/home/node",
+        "NODE_ENV=production",
+        "NPM_CONFIG_UPDATE_NOTIFIER=false",
+    ],
     "ExposedPorts": {"1337/tcp": {}},
 }
 base = partial(base_layer, "ca-certificates", "libatomic1", "libstdc++6", "tini", "tzdata")
