@@ -426,8 +426,9 @@ class Rehearsal:
         names = [OUTSIDE_STORE, *(store.name for store in self.description.stores)]
         updates = map(self._transcript.update, range(number, self._transcript.cursor))
         written = {name for update in updates for name in split_update(update, names)}
-        for name in written & self._result.store_writes.keys():
-            self._result.store_writes[name] += 1
+        if not self._awaits_server:  # A start writes without any traffic, so it proves nothing about that.
+            for name in written & self._result.store_writes.keys():
+                self._result.store_writes[name] += 1
         if OUTSIDE_STORE in written:
             self._gateway.empty_outbox(number, self._order_next)
         return reply, bool(written - {OUTSIDE_STORE})

@@ -81,6 +81,11 @@ def test_a_kept_server_keeps_its_memory_during_the_traffic_and_its_own_runs_are_
     assert (to_document(result)["server"], to_document(result)["executions"]) == ("kept", 4)
 
 
+def test_the_writes_of_a_start_do_not_make_a_service_ready(rehearse: Rehearse) -> None:
+    result, _ = rehearse("kept", "/cart", at_start='note("start")')
+    assert (result.own_write_count, result.unwritten_stores, result.is_ready) == (2, ["data"], False)
+
+
 def test_one_divergence_of_a_kept_server_hides_no_other(rehearse: Rehearse) -> None:
     result, _ = rehearse("kept", "/uuid /write /boot /upload")
     assert shown(result.divergences) == [("randomness", "GET /uuid"), ("randomness", "GET /boot")]
