@@ -61,7 +61,7 @@ struct shared_page {
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
     uint32_t lane;
     uint8_t access;
-    uint8_t keeps_server; /* for the relay of Redis */
+    uint8_t keeps_server;
     int32_t adapter_pid;
     uint32_t database_messages; /* those that a database has received or sent, except the adapter's */
     uint32_t redis_messages;

@@ -120,6 +120,16 @@ void *dlopen(const char *path, int flags) {
     return library;
 }
 
+/* A kept server remembers what it has drawn at its start, where a launcher such as npm draws more in a new domain. Both
+ * may have the same interpreter, so there the first argument counts too. */
+static uint32_t hash_of_process(void) {
+    char words[512] = "";
+    int file = page->keeps_server && is_daemon() ? REAL(syscall)(SYS_open, "/proc/self/cmdline", O_RDONLY) : -1;
+    if (file >= 0) REAL(syscall)(SYS_pread64, file, words, sizeof words - 2, 0L), REAL(syscall)(SYS_close, file);
+    uint32_t hash = hash_of_program(program_invocation_short_name);
+    return file < 0 ? hash : 31 * hash + hash_of_program(words + strlen(words) + 1);
+}
+
 __attribute__((constructor)) static void start_shim(void) {
     const char *path = getenv("SPARE_SHIM_PAGE"), *clock_path = getenv("SPARE_SHIM_CLOCK");
     if (clock_path) given_time_us = map_page(clock_path);
@@ -135,7 +145,7 @@ __attribute__((constructor)) static void start_shim(void) {
     prepare_library(RTLD_DEFAULT);
     process_page = mapped;
     find_supervisor();
-    process.program_hash = hash_of_program(program_invocation_short_name);
+    process.program_hash = hash_of_process();
     process.is_synchronous = is_synchronous_program(program_invocation_short_name);
     if (!is_database) stop_monotonic_clock(), process.generation = open_generation();
     enter_container();

@@ -268,3 +268,9 @@ def test_each_process_gets_its_own_stop_signal(cell: DaemonCell) -> None:
     ask(cell, "notes.append('a')")
     assert order(cell, RESTART) == 200
     assert ask(cell, "notes, (DATA / 'quit').exists()") == (["a"], True)
+
+
+def test_the_draws_of_a_launcher_do_not_shift_those_of_the_server(cell: DaemonCell) -> None:
+    launcher = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import os; os.urandom(33)']); "
+    begin(cell, codes=[cold + "import os; secret = os.urandom(33)" for cold in (launcher, "")])
+    assert len(ask(cell, "secret")) == 33
