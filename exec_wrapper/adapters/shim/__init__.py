@@ -174,6 +174,7 @@ class _Page(ctypes.Structure):
         ("lane", c_uint32),
         ("access", c_uint8),
         ("keeps_server", c_uint8),
+        ("client_port", c_uint16),
         ("adapter_pid", c_int32),
         ("database_messages", c_uint32),
         ("redis_messages", c_uint32),

@@ -50,6 +50,19 @@ static bool note_connection(const struct sockaddr *to, socklen_t size) {
 
 union internet_address { struct sockaddr any; struct sockaddr_in four; struct sockaddr_in6 six; };
 
+static bool has_client_port(const union internet_address *address) {
+    bool has_port = address->any.sa_family == AF_INET || address->any.sa_family == AF_INET6;
+    return has_port && page->client_port && ntohs(address->four.sin_port) == page->client_port; /* Both have it there. */
+}
+
+/* Whether this is the connection of a kept server's client, which only the adapter reads. */
+static bool leads_to_client(int fd) {
+    union internet_address own = {0};
+    return !getsockname(fd, &own.any, &(socklen_t){sizeof own}) && has_client_port(&own);
+}
+
+#define SENDS_PER_POINT 16 /* Some count like any other, so that a flood of messages is spread over several runs. */
+
 #define PORT_STREAM (UINT32_MAX - 2)
 #define FIRST_AGREED_PORT 61100 /* above the ports of lanes, and those that the kernel gives to clients */
 

@@ -62,6 +62,7 @@ struct shared_page {
     uint32_t lane;
     uint8_t access;
     uint8_t keeps_server;
+    uint16_t client_port; /* see the supervisor's clients.c */
     int32_t adapter_pid;
     uint32_t database_messages; /* those that a database has received or sent, except the adapter's */
     uint32_t redis_messages;

@@ -39,7 +39,7 @@ static struct {
     uint64_t generation;      /* the last request that an application's process has joined */
     uint64_t seeded_generation, listed_generation, examined_generation;
     int64_t monotonic_ns;     /* the highest value that any of its threads has seen */
-    uint32_t program_hash, number;
+    uint32_t program_hash, number, client_send_count;
     bool is_synchronous;      /* see hooks.c */
     bool is_daemon;           /* it runs under a supervisor, as a kept server does too */
 } process;

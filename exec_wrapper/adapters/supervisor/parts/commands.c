@@ -113,10 +113,11 @@ static void make_namespace(int skipped_count) {
 
 int main(int count, char **arguments) {
     if (count < 7) return fputs("spare-supervisor: too few arguments\n", stderr), 2;
-    control = atoi(arguments[1]), server_port = atoi(arguments[6]), store_paths = arguments + 7;
+    control = atoi(arguments[1]), store_paths = arguments + 7;
     int file = open(page_path = arguments[2], O_RDWR | O_CLOEXEC | O_NOFOLLOW);
     if (file < 0 || (page = mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) fail(page_path);
     close(file);
+    page->client_port = atoi(arguments[6]);
     shown_monotonic_ns = (void *)page + atol(arguments[3]), shown_wall_us = (void *)page + atol(arguments[4]);
     make_namespace(atoi(arguments[5]));
     make_filter();
