@@ -7,6 +7,7 @@ the system calls that may begin a change of a store. The rules Z1 to Z10 are in 
 
 from collections.abc import Mapping
 from enum import Enum, auto
+from functools import lru_cache
 from typing import NamedTuple
 
 from exec_wrapper.protocol import outside_messages as m
@@ -82,7 +83,12 @@ def key_of(name: str) -> str:
 
 def read_life(records: Mapping[str, bytes], name: str) -> Life:
     """Return a daemon's record."""
-    return m.unpack(Life, records[key_of(name)]) if key_of(name) in records else Life()
+    return _decode_life(records[key_of(name)]) if key_of(name) in records else Life()
+
+
+@lru_cache(maxsize=32)
+def _decode_life(record: bytes) -> Life:
+    return m.unpack(Life, record)
 
 
 def is_due(life: Life, now_us: int) -> bool:

@@ -39,9 +39,12 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
                     path.unlink()
                     del self._values[key]
                     continue
-                with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+                # After O_TRUNC, ext4 would write the file to the disk when it is closed.
+                with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                     file.write(value)
+                    file.truncate()
                 os.utime(path, (0, 0))
+                self._cache(key, value)
 
     def open(self) -> None:
         """See `Store`. Loading a snapshot or a dump also ends here."""
@@ -65,7 +68,7 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
         if value is None:
             with self._reporting():
                 value = (self._directory / key).read_bytes()
-            self._values[key] = value if len(value) <= _CACHED_BYTES_MAX else None
+            self._cache(key, value)
         return value
 
     def __contains__(self, key: object) -> bool:
@@ -84,6 +87,9 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
             with self._reporting():
                 self._known = dict.fromkeys(os.listdir(self._directory))
         return self._known
+
+    def _cache(self, key: str, value: bytes) -> None:
+        self._values[key] = bytes(value) if len(value) <= _CACHED_BYTES_MAX else None
 
     def _is_uncaptured(self, path: bytes) -> bool:
         return self._was_written
