@@ -175,7 +175,8 @@ class KeptServer:
         server.follow_clock(now_us)
         server.budget = rules.next_budget(server.budget, server.cut_us, now_us)
         server.sequence = context.sequence
-        run = Run(server, self._new_steps(server), self._leases(wish, context, life), now_us, result_bytes_max)
+        steps = Steps(server, DiskGuard(self._upkeep.description))
+        run = Run(server, steps, self._leases(wish, context, life), now_us, result_bytes_max)
         table.has_changed = False
         table.drop_orphans(run.leases, now_us)
         reply, ending, has_answer = self._work(wish, execution, run)
@@ -204,8 +205,9 @@ class KeptServer:
         """Take all steps of a run. Return the reply, the ending, and whether the server has got an answer."""
         server, steps = run.server, run.steps
         starts_daemons = self._start.is_over and wish in _TICKS and bool(self._companions.startable())
-        is_guarded, is_restart = self._start.is_over and not starts_daemons, not self._start.is_over or wish in _STOPS
-        with self._stepping(server, execution, is_guarded, is_restart):
+        is_start = starts_daemons or not self._start.is_over
+        steps.allow(self._start.timeout_ms if is_start else self._upkeep.description.request_timeout_ms)
+        with self._stepping(server, execution, is_guarded=not is_start, is_restart=is_start or wish in _STOPS):
             if starts_daemons:  # No timer may fire in this run, since its writes outside the stores would pass.
                 self._companions.start()
                 has_answer, ending = self._pass_answer(server, execution), steps.finish()
@@ -355,12 +357,6 @@ class KeptServer:
     def _close_client(self) -> None:
         self._clients.close_present()
         self._request = self._error = None
-
-    def _new_steps(self, server: KeptDaemon) -> Steps:
-        description = self._upkeep.description
-        steps = Steps(server, DiskGuard(description))
-        steps.allow(description.request_timeout_ms if self._start.is_over else self._start.timeout_ms)
-        return steps
 
     @contextmanager
     def _stepping(self, server: KeptDaemon, execution: Execution, is_guarded: bool, is_restart: bool) -> Iterator[None]:

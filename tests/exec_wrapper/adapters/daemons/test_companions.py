@@ -114,3 +114,12 @@ def test_cron_leaves_out_no_minute_at_a_restart(cell: DaemonCell) -> None:
     cell.now_us += MINUTE_US + 10_000_000
     pass_time(cell, 2)
     assert cell.rows("ticks") == [str(first), str(first + 1)]
+
+
+@pytest.mark.long
+def test_a_daemon_may_compute_for_longer_at_its_start_than_a_request(cell: DaemonCell) -> None:
+    now = "$(cut -d. -f1 /proc/uptime)"  # The supervisor's clocks stand still meanwhile.
+    start = f'end=$(({now} + 22)); while [ {now} -lt $end ]; do :; done; touch "$DATA/started"; sleep 1000'
+    begin(cell, command=["sh", "-c", start], count=1)
+    pass_time(cell, 1)
+    assert (cell.ask("remembered, (DATA / 'started').exists()"), crashes(cell)) == ((NOTE, True), [])
