@@ -8,6 +8,7 @@ REPLY_HEAD_BYTES_MAX = 64 * 1024
 """The connection is closed after a reply with a longer head. That is safe whatever the head contains."""
 
 NOT_EXECUTED = (503, "not executed; try again")
+STOPPING = "not executed, because this listener is shutting down; try again"
 REFUSALS = {
     Outcome.TOO_LARGE: (413, "the request is too large"),
     Outcome.SKIPPED: (500, "the cell skipped this request; it changed nothing"),

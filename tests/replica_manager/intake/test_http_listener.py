@@ -8,9 +8,10 @@ import pytest
 
 from replica_manager.intake import http_framing
 from replica_manager.intake.arrival import PARTIAL_MS_MAX
-from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.front_door import IDLE_MS_MAX, FrontDoor
+from replica_manager.intake.http_connection import LINGER_MS_MAX, PIPELINED_MAX
 from replica_manager.intake.http_framing import HEAD_BYTES_MAX
-from replica_manager.intake.http_listener import IDLE_MS_MAX, LINGER_MS_MAX, PIPELINED_MAX, HttpListener
+from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.unread_replies import BACKLOG_BYTES_MAX, PAUSE_MS_MAX, STUCK, UnreadReplies
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission

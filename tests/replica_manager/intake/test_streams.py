@@ -10,7 +10,8 @@ from websockets.frames import Close, CloseCode, Frame, Opcode
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.streams import CUT, DATA, END, Event
-from replica_manager.intake.http_listener import LINGER_MS_MAX, HttpListener
+from replica_manager.intake.http_connection import LINGER_MS_MAX
+from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.intake.streamed_reply import StreamedReply
 from replica_manager.protocol.requests import Outcome, Submission

@@ -47,7 +47,7 @@ class Sender:
 
 
 class Connection:
-    """A sink that uses the port as `HttpConnection` does."""
+    """A sink that uses the port as `OrderingConnection` does."""
 
     def __init__(self, port: ProxyPort) -> None:
         self.port = port
