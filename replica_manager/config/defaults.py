@@ -299,6 +299,12 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
     return replace(config, service=service, http=http, timeouts=times)
 
 
+def may_keep_server(config: Config) -> bool:
+    """Return whether the service has a kept server, or its images are not there to tell."""
+    manifests = _manifests(config)
+    return any(manifest.keeps_server is True for manifest in manifests) if manifests else not config.service.command
+
+
 def _manifests(config: Config) -> list[Manifest]:
     names = {image for server in config.server for image in server.images}
     if not names or (config.hypervisor.driver == "subprocess" and config.service.command):

@@ -17,11 +17,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from replica_manager.config.defaults import proxy_deadline_s
+from replica_manager.config.defaults import may_keep_server
 from replica_manager.config.schema import Config, FrontSection
 from replica_manager.deploy.hosts.front.certificates import HaproxyLines
 from replica_manager.deploy.hosts.names import HostNames
 from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.system.tcp import IDLE_S, PROBE_INTERVAL_S, PROBES
 
 LOOPBACK = "127.0.0.1"
 HEALTH_PATH = "/.well-known/spare-health"
@@ -34,8 +35,14 @@ _CLAIMS = r"^(forwarded|x[-_]forwarded([-_].*)?|x[-_]real[-_]ip|(x[-_]|true[-_])
 _STAMP = "<stamp>"
 """A placeholder for the digest of HAProxy's configuration. See `stamp_of`."""
 _REWRITE_BYTES = 4096
-_QUEUE_S = 3600
-"""Added to the proxy's deadline, which leaves out the time that an upload waits behind others."""
+_LONGEST = "24d"
+"""HAProxy has no longer timeout. A stream may be silent for any time, and the proxy limits every other request."""
+_CLIENT_PROBES = (
+    "option clitcpka",
+    f"clitcpka-idle {IDLE_S}s",
+    f"clitcpka-intvl {PROBE_INTERVAL_S}s",
+    f"clitcpka-cnt {PROBES}",
+)
 
 
 class Ports(NamedTuple):
@@ -103,6 +110,9 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
     is_tcp = config.front.postgresql_port or config.front.nfs_port
     key = f'"${{CREDENTIALS_DIRECTORY}}/{PEER_KEY}"'
     mutual_tls = f"ssl crt {key} ca-file {key} verify required ssl-min-ver TLSv1.3"
+    has_streams = may_keep_server(config)
+    # Over HTTP/2, HAProxy ends a reply in chunks that was cut off just as it ends a complete one.
+    protocols = "http/1.1" if has_streams else "h2,http/1.1"
     sections = {
         "global": [
             *certificate.global_lines,
@@ -125,7 +135,12 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             f"timeout http-request {http.client_timeout_ms}ms",
             f"timeout http-keep-alive {min(http.idle_timeout_ms, 60_000)}ms",
             f"timeout client {max(http.idle_timeout_ms, http.client_timeout_ms)}ms",
-            f"timeout server {round(proxy_deadline_s(config)) + _QUEUE_S}s",
+            f"timeout client-fin {http.client_timeout_ms}ms",
+            f"timeout server {_LONGEST}",
+            f"timeout tunnel {_LONGEST}",
+            # Without it, the server would not learn that the client of a silent stream has left.
+            *(["option abortonclose"] if has_streams else []),
+            *_CLIENT_PROBES,
         ],
         "frontend http": [
             _bind(config.front, own, config.front.http_port),
@@ -135,7 +150,7 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             *(() if is_tcp else _redirect(config.front)),
         ],
         "frontend https": [
-            f"{_bind(config.front, own, config.front.https_port)} {certificate.bind} alpn h2,http/1.1",
+            f"{_bind(config.front, own, config.front.https_port)} {certificate.bind} alpn {protocols}",
             *_balancer(config),
             *_forwarding(config),
             f"use_backend peers if !{has_proxy} {has_peer}",

@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import http.server
 import re
+import socket
 import subprocess
 import threading
 import tomllib
@@ -30,7 +31,7 @@ from replica_manager.deploy.interface import Options
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from tests.needs import need
-from tests.replica_manager.deploy.hosts.front.sites import FRONT, init
+from tests.replica_manager.deploy.hosts.front.sites import FRONT, config_in, init
 from tests.replica_manager.intake.certificates import issue
 from tests.waiting import until
 
@@ -331,3 +332,27 @@ def test_haproxy_passes_requests_to_another_host_but_never_repeats_one(
         proxies["b"].is_healthy = False
         until(lambda: fetch(HEALTH_PATH, is_plain=True).startswith("503"), "the failed check")
         assert fetch("/") == "200 a 127.0.0.1 https"
+
+
+@pytest.mark.slow
+def test_haproxy_lets_both_sides_notice_the_end_of_a_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, pem = issue(tmp_path), tmp_path / PEER_KEY
+    pem.write_bytes((tmp_path / "site.crt").read_bytes() + (tmp_path / "site.key").read_bytes())
+    client.set_alpn_protocols(["h2", "http/1.1"])
+    config = config_in(tmp_path, address="127.0.0.1", https_port=free_port(), http_port=free_port())
+    with contextlib.ExitStack() as stack:
+        proxy = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        admin, vote = (Address("127.0.0.1", free_port()) for _ in range(2))
+        monkeypatch.setattr(Ports, "of", lambda _: Ports(Address(*proxy.getsockname()), admin, vote, free_port()))
+        text = front_files.haproxy_file(config, "a", Place("127.0.0.1"), [], HaproxyLines([], f"ssl crt {pem}", []))
+        assert re.findall(r"timeout (server|tunnel) 24d", text) == ["server", "tunnel"]
+        stack.enter_context(haproxy(tmp_path / "a.cfg", text, tmp_path))
+        plain = stack.enter_context(socket.socket())
+        until(lambda: plain.connect_ex(("127.0.0.1", config.front.https_port)) == 0, "HAProxy")
+        with client.wrap_socket(plain, server_hostname="localhost") as browser:
+            assert browser.selected_alpn_protocol() == "http/1.1"
+            browser.sendall(b"GET /poll HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+            poll = stack.enter_context(proxy.accept()[0])
+            assert poll.recv(65536).startswith(b"GET /poll ")
+        with contextlib.suppress(ConnectionResetError):
+            assert poll.recv(1) == b""
