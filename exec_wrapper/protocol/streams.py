@@ -64,10 +64,11 @@ def token_in(reply: bytes) -> str:
 
 # ── events ──
 
-DATA, END, CUT = 1, 2, 3
+DATA, END, CUT, SHUT = 1, 2, 3, 4
 """`END` says that a reply is complete, or that a client has gone. `CUT` ends a reply that is not complete.
 
-A stream's first event from the server is `DATA`, which may be empty.
+`SHUT` says that a client sends no more. It may still read, or have gone. A stream's first event from the server is
+`DATA`, which may be empty.
 """
 _EVENT = struct.Struct(f">B{ID_CHARACTERS}sI")
 EVENT_BYTES = _EVENT.size

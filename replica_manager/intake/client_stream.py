@@ -7,6 +7,7 @@ This also makes a connection count against the listener's limits from its first 
 import asyncio
 import contextlib
 import fcntl
+import socket
 import ssl
 import struct
 import termios
@@ -35,6 +36,7 @@ class ClientStream:
         """The part of the PROXY protocol header received so far, or None if no header is expected."""
         self._tls = None if door.certificate is None else AcceptedTls(door.certificate.context)
         self.writer = PacedWriter(transport, bytes if self._tls is None else self._tls.encrypt)
+        self._resets = False
 
     @property
     def is_open(self) -> bool:
@@ -86,11 +88,22 @@ class ClientStream:
         self.origin = Origin(client.address or self.origin.address, client.is_https or self.origin.is_https)
         return data[length:]
 
+    def reset_unless_closed(self) -> None:
+        """Let any end other than `close` reset the connection, even a crash of this process."""
+        self._set_resets(True)
+
+    def _set_resets(self, resets: bool) -> None:
+        """Source: socket(7), SO_LINGER."""
+        if resets != self._resets and not self._transport.is_closing():
+            self._resets, link = resets, self._transport.get_extra_info("socket")
+            link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+
     def close(self) -> None:
         """Close the connection after all written data has been handed to the transport."""
         self.writer.when_drained(self._close_now)
 
     def _close_now(self) -> None:
+        self._set_resets(False)
         self._send_close_notify()
         self._transport.close()
 

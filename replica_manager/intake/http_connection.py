@@ -23,7 +23,7 @@ PIPELINED_MAX = 16
 One read can hold thousands of requests, and parsing them all at once would delay every other client.
 """
 LINGER_MS_MAX = 5_000
-"""How long a client may keep sending after its final error reply before the connection is aborted."""
+"""How long a client may keep sending after the last reply before the connection is aborted."""
 
 _LATE = "a request was not completed in time"
 
@@ -48,6 +48,8 @@ class HttpConnection(Connection):
         self._has_client_ended = False
         self._is_ending = False
         """Whether the last reply has been written."""
+        self._may_be_sending = False
+        """Whether the client may still be sending after the last reply, even if that is no rejection."""
         self._is_lingering = False
         self._active_ms = listener.now_ms()
 
@@ -196,8 +198,8 @@ class HttpConnection(Connection):
         """Send `rejection`, which may be empty, after the last reply, and close the connection."""
         self._is_ending = True
         self._write_rejection(rejection)
-        if rejection and not self._has_client_ended:
-            # Wait one iteration of the event loop, so that the rejection has been handed to the kernel.
+        if (rejection or self._may_be_sending) and not self._has_client_ended:
+            # Wait one iteration of the event loop, so that the last bytes have been handed to the kernel.
             asyncio.get_running_loop().call_soon(self._linger)
         else:
             self._stream.close()
@@ -211,7 +213,7 @@ class HttpConnection(Connection):
         """Stop sending, and discard further input until the client closes or `sweep` aborts the connection.
 
         After a full close, the kernel would answer the rest of an upload with a reset, and most clients would never
-        read the error reply. Source: RFC 9112 section 9.6.
+        read the last reply. Source: RFC 9112 section 9.6.
         """
         if self._transport is None:
             return

@@ -3,7 +3,6 @@
 from typing import TYPE_CHECKING
 
 from exec_wrapper.protocol.streams import token_in
-from replica_manager.intake.http_connection import LINGER_MS_MAX
 from replica_manager.intake.http_ordering import OrderingConnection
 from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.intake.streamed_reply import StreamedReply
@@ -55,25 +54,31 @@ class StreamingConnection(OrderingConnection):
         if self._stream_id and (token := token_in(reply)):
             self._streamed, self._active_ms = StreamedReply(), self._listener.now_ms()
             self._visits.opened(self._stream_id, token)
+            self._pass_end_of_input()
         else:
             super()._answer(reply, outcome)
 
     # -- from the client ---------------------------------------------------------------------------------------
 
     def _on_plaintext(self, data: bytes) -> None:
-        if self._streamed is None or not self._streamed.is_websocket:
+        if self._streamed is not None and self._streamed.is_websocket:
+            self._has_client_ended |= self._stream.has_client_ended
+            self._pass_input(data)
+        else:
             super()._on_plaintext(data)
-            return
-        self._pass_input(data)
-        if self._stream.has_client_ended and self._streamed is not None:
-            self._hang_up()
+        self._pass_end_of_input()
 
     def eof_received(self) -> bool:
-        """Also end an endless stream."""
-        self._has_client_ended = True
-        if self._streamed is not None and self._streamed.is_endless:
-            self._hang_up()
-        return super().eof_received()
+        """Also tell the server."""
+        stays_open = super().eof_received()
+        self._pass_end_of_input()
+        return stays_open
+
+    def _pass_end_of_input(self) -> None:
+        """A client that has gone looks like one that only sends no more. The server decides, as it would alone."""
+        has_more = self._waiting or self._framer.pending_bytes
+        if self._streamed is not None and self._has_client_ended and not has_more:
+            self._visits.shut(self._stream_id)
 
     def _pass_input(self, data: bytes) -> None:
         if data and self._transport is not None and not self._visits.send(self._stream_id, data):
@@ -93,11 +98,14 @@ class StreamingConnection(OrderingConnection):
         if not data:
             return
         self._observe_end(data, Outcome.ANSWERED)
+        if self._streamed.ends_with_connection:
+            self._stream.reset_unless_closed()
         self._write(data)
         if not had_head and self._streamed.is_websocket:
             self._arrival.note(is_partial=False, is_new=False, now_ms=self._active_ms)
             self._pass_input(self._framer.take_rest())
             self._hold()
+            self._pass_end_of_input()
         if self._is_leaving:
             self._hang_up()
         self._listener.unread.note(self)
@@ -107,16 +115,16 @@ class StreamingConnection(OrderingConnection):
         """Whether an endless stream must end, since the listener is shutting down or reads no more of a WebSocket."""
         if self._streamed is None or not self._streamed.is_endless:
             return False
-        return self._listener.is_finishing or (self._streamed.is_websocket and self._rejection is not None)
+        return self._listener.is_finishing or (self._streamed.is_websocket and bool(self._rejection))
 
     def on_end(self, is_complete: bool) -> None:
         """See `StreamClient`."""
         assert self._streamed is not None
         assert self._current is not None
-        if not self._streamed.has_head:
-            self._refuse(502, _CUT, Outcome.UNDECIDED)
-        elif is_complete:
+        if is_complete:
             self._end_request(self._current.is_last)
+        elif not self._streamed.has_head and (self._waiting or not self._has_client_ended):
+            self._refuse(502, _CUT, Outcome.UNDECIDED)
         else:
             self._hang_up()
 
@@ -125,11 +133,18 @@ class StreamingConnection(OrderingConnection):
     def _hang_up(self) -> None:
         """Close the connection amid its streamed reply."""
         assert self._streamed is not None
-        self._write(self._streamed.farewell())
-        self.on_input_taken()
-        self._end_request(is_last=True)
+        self._observe_end(None, None)
+        if self._streamed.ends_with_connection:
+            self._close_stream()
+            self.close()
+        else:
+            self._write(self._streamed.farewell())
+            self._end_request(is_last=True)
 
     def _end_request(self, is_last: bool) -> None:
+        if self._streamed is not None and self._streamed.is_websocket:
+            self._may_be_sending = not self._listener.is_finishing
+            self.on_input_taken()
         self._close_stream()
         super()._end_request(is_last)
 
@@ -146,8 +161,9 @@ class StreamingConnection(OrderingConnection):
     def sweep(self, now_ms: float) -> None:
         """Also close a silent stream whose client has stopped sending."""
         super().sweep(now_ms)
-        if self._streamed is not None and self._has_client_ended and now_ms - self._active_ms > LINGER_MS_MAX:
-            self.close()  # It has probably gone, and not just ended its requests.
+        is_silent = now_ms - self._active_ms > self._listener.door.client_timeout_ms
+        if self._streamed is not None and self._has_client_ended and is_silent:
+            self.close()  # It has probably gone, and the server does not look.
 
     def finish(self) -> None:
         """Do not wait for the end of an endless stream."""

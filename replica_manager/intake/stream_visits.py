@@ -9,7 +9,7 @@ from functools import partial
 from typing import Protocol
 
 from exec_wrapper.protocol import streams
-from exec_wrapper.protocol.streams import CUT, DATA, END, EVENT_BYTES, Event, Ring, Tag, Visit, Visited
+from exec_wrapper.protocol.streams import CUT, DATA, END, EVENT_BYTES, SHUT, Event, Ring, Tag, Visit, Visited
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import LARGE_BYTES
@@ -43,6 +43,7 @@ class _Stream:
         """Empty until the reply to its request has come."""
         self.opened_after = 0
         """The number of visits that had been sent by then."""
+        self.is_shut = False
         self.early: list[Event] = []
         """Those that have overtaken that reply."""
 
@@ -65,8 +66,8 @@ class StreamVisits:
         self._inputs: dict[str, bytearray] = {}
         """In the order of their turns."""
         self._held_bytes = 0
-        self._gone: dict[str, None] = {}
-        """The streams whose end the server has yet to learn, after their input."""
+        self._ends: dict[str, int] = {}
+        """The last event of a stream that the server has yet to get, after the input."""
         self._client: ClientId | None = None
         self._number = self._sent_count = 0
         self._visit: Visit | None = None
@@ -81,7 +82,7 @@ class StreamVisits:
     @property
     def is_busy(self) -> bool:
         """Whether the server has yet to learn something."""
-        return self._visit is not None or bool(self._inputs or self._gone)
+        return self._visit is not None or bool(self._inputs or self._ends)
 
     def stop(self) -> None:
         """Order no more visits."""
@@ -120,11 +121,18 @@ class StreamVisits:
         self._want_visit()
         return len(waiting) < self._input_bytes_max
 
+    def shut(self, name: str) -> None:
+        """The client sends no more. This may be repeated."""
+        stream = self._streams.get(name)
+        if stream is not None and not stream.is_shut:
+            stream.is_shut = True
+            self._report_end(name, SHUT)
+
     def close(self, name: str) -> None:
         """The client has gone, or its request has got another reply."""
         stream = self._remove(name)
         if stream is not None and (stream.token or stream.early):
-            self._report_gone(name)
+            self._report_end(name, END)
 
     def _remove(self, name: str) -> _Stream | None:
         stream = self._streams.pop(name, None)
@@ -134,8 +142,8 @@ class StreamVisits:
                 del self._token_counts[stream.token]
         return stream
 
-    def _report_gone(self, name: str) -> None:
-        self._gone[name] = None
+    def _report_end(self, name: str, kind: int) -> None:
+        self._ends[name] = kind
         self._want_visit()
 
     # ── when to visit ──
@@ -194,9 +202,8 @@ class StreamVisits:
                 self._inputs[name] = waiting
             if name in self._streams and len(waiting) < self._input_bytes_max:
                 self._streams[name].client.on_input_taken()
-        for name in [one for one in self._gone if one not in self._inputs][: self._input_bytes_max // EVENT_BYTES // 2]:
-            del self._gone[name]
-            events += Event(END, name).encode()
+        for name in [one for one in self._ends if one not in self._inputs][: self._input_bytes_max // EVENT_BYTES // 2]:
+            events += Event(self._ends.pop(name), name).encode()
         return bytes(events)
 
     def client_opened(self, token: int, client: ClientId | None) -> None:
@@ -247,7 +254,7 @@ class StreamVisits:
         self._cut(lambda _: True)
         self._inputs.clear()
         self._held_bytes = 0
-        self._gone.clear()
+        self._ends.clear()
 
     def _cut(self, is_dead: Callable[[_Stream], bool]) -> None:
         for name in [name for name, stream in self._streams.items() if stream.token and is_dead(stream)]:
@@ -257,7 +264,7 @@ class StreamVisits:
         stream = self._streams.get(event.stream)
         if stream is None:
             if event.kind == DATA:
-                self._report_gone(event.stream)
+                self._report_end(event.stream, END)
         elif not stream.token:
             stream.early.append(event)
         elif event.kind == DATA:

@@ -16,6 +16,8 @@ class StreamedReply:
         self.is_websocket = False
         self.is_endless = False
         """Whether it is a WebSocket or an event stream, whose client reconnects."""
+        self.ends_with_connection = False
+        """Whether it has neither a length nor chunks, as for a client with HTTP/1.0."""
         self._start = b""
         self._frames = _ServerFrames()
 
@@ -30,6 +32,7 @@ class StreamedReply:
                 return b""
             self.has_head, self.is_websocket = True, head.startswith(b"HTTP/1.1 101 ")
             self.is_endless = self.is_websocket or b"\r\ncontent-type: text/event-stream" in head.lower()
+            self.ends_with_connection = head.endswith(b"\r\nConnection: close")
         if self.is_websocket:
             self._frames.feed(body)
         return data

@@ -43,6 +43,8 @@ class ClientConnection:
         self._description = description
         self._unsent: deque[memoryview] = deque()
         self.unsent_bytes = 0
+        self.is_shut = False
+        """Whether the server has been told that no input follows."""
         self.queue(head)
         self.queue(request.body)
         for _ in range(len(self._unsent)):
@@ -75,6 +77,12 @@ class ClientConnection:
         if len(rest := self._unsent.popleft()[size:]):
             self._unsent.appendleft(rest)
         return True
+
+    def shut(self) -> None:
+        """Let the server read the end of its input. It can still send."""
+        self.is_shut = True
+        with suppress(OSError):  # The server has closed first.
+            self.socket.shutdown(socket.SHUT_WR)
 
     def _drop_unsent(self) -> None:
         self._unsent.clear()
@@ -128,11 +136,8 @@ class ClientConnection:
 
     @property
     def can_be_split(self) -> bool:
-        """Whether the client can get a part of the reply, and would notice if the rest were missing."""
-        head = self.reader.head
-        if head is None or has_framing(head, self._description.framings):
-            return False
-        return self.takes_chunks or self.is_event_stream or self.reader.length is not None
+        """Whether the client can get a part of the reply."""
+        return self.reader.head is not None and not has_framing(self.reader.head, self._description.framings)
 
     def reply(self) -> http.HttpReply:
         """Return the reply with its body so far."""

@@ -3,20 +3,22 @@
 import asyncio
 import itertools
 import random
+from contextlib import nullcontext
 
 import pytest
 from websockets.frames import Close, CloseCode, Frame, Opcode
 
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import streams
-from exec_wrapper.protocol.streams import CUT, DATA, END, Event
-from replica_manager.intake.http_connection import LINGER_MS_MAX
+from exec_wrapper.protocol.streams import CUT, DATA, END, SHUT, Event
+from replica_manager.intake.arrival import PARTIAL_MS_MAX
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.intake.streamed_reply import StreamedReply
 from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.system import event_loop
 from tests.replica_manager.intake.http_requests import GET
-from tests.replica_manager.intake.served_port import REQUEST_BYTES_MAX, Served, serve
+from tests.replica_manager.intake.served_port import REQUEST_BYTES_MAX, Run, Served, serve
 from tests.waiting import eventually
 
 HANDSHAKE = b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
@@ -29,7 +31,7 @@ class Server:
     """Makes a stream of each request."""
 
     def __init__(self, served: Served) -> None:
-        self.names, self.received, self.gone, self._output = [], b"", [], b""
+        self.names, self.received, self.shut, self.gone, self._output = [], b"", [], [], b""
         served.port.answer = self._answer
         self._visits = StreamVisits(served.port, REQUEST_BYTES_MAX, asyncio.get_running_loop().call_later)
         self._visits.on_news(True, "")
@@ -39,6 +41,7 @@ class Server:
         if visit := streams.decode_visit(submission.payload):
             assert len(submission.payload) <= REQUEST_BYTES_MAX
             self.received += b"".join(one.data for one in streams.events_in(visit.events))
+            self.shut += [one.stream for one in streams.events_in(visit.events) if one.kind == SHUT]
             self.gone += [one.stream for one in streams.events_in(visit.events) if one.kind == END]
             reply, self._output = streams.Visited("token", 1, True, False, self._output).reply(), b""
         else:
@@ -63,7 +66,7 @@ def test_without_a_kept_server_a_handshake_is_told_the_key() -> None:
     serve(HttpListener, scenario)
 
 
-def test_a_websocket_carries_early_and_long_input_and_ends_after_it() -> None:
+def test_a_websocket_carries_early_and_long_input_and_output_after_its_end() -> None:
     async def scenario(served: Served) -> None:
         server, client, data = Server(served), await served.connect(), random.Random(0).randbytes(300_000)
         client.send(HANDSHAKE + b"early")
@@ -72,8 +75,22 @@ def test_a_websocket_carries_early_and_long_input_and_ends_after_it() -> None:
         assert await client.receive(len(SWITCH)) == SWITCH
         client.send(data)
         client.writer.write_eof()
-        await eventually(lambda: server.gone)
-        assert (server.received, server.gone) == (b"early" + data, server.names)
+        await eventually(lambda: server.shut)
+        assert (server.received, server.shut, server.gone) == (b"early" + data, server.names, [])
+        await server.say(0, b"last", END)
+        assert await client.rest() == b"last"
+
+    serve(HttpListener, scenario)
+
+
+def test_a_client_that_is_still_sending_gets_the_last_frame() -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        client.send(HANDSHAKE)
+        await server.say(0, SWITCH + FAREWELL, END)
+        assert await client.rest() == SWITCH + FAREWELL
+        client.send(bytes(10_000_000))
+        await client.writer.drain()  # A reset would raise an error.
 
     serve(HttpListener, scenario)
 
@@ -104,15 +121,47 @@ def test_the_connection_goes_on_after_a_late_reply_or_none_but_not_after_a_part(
     serve(HttpListener, scenario)
 
 
-def test_the_server_learns_that_the_client_of_a_long_poll_has_gone() -> None:
+@pytest.mark.parametrize("server_closes", [False, True])
+def test_the_server_learns_at_once_that_the_client_of_a_long_poll_has_left(server_closes: bool) -> None:
     async def scenario(served: Served) -> None:
         server, client = Server(served), await served.connect()
         client.send(GET)
         await server.say(0, b"")
-        await client.close()
-        await eventually(lambda: served.sweep_after(LINGER_MS_MAX + 1) or server.gone)
+        client.writer.write_eof()
+        await eventually(lambda: server.shut)
+        await server.say(0, b"", CUT) if server_closes else served.sweep_after(PARTIAL_MS_MAX + 1)
+        assert await client.rest() == b""
+        await eventually(lambda: server_closes or server.gone)
 
     serve(HttpListener, scenario)
+
+
+def test_only_the_last_request_of_a_pipeline_sees_its_end() -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        client.send(GET * 2)
+        client.writer.write_eof()
+        await server.say(0, WHOLE, END)
+        await eventually(lambda: server.shut)
+        await server.say(1, WHOLE, END)
+        assert (await client.rest(), server.shut) == (WHOLE * 2, server.names[1:])
+
+    serve(HttpListener, scenario)
+
+
+@pytest.mark.parametrize("run", [asyncio.run, event_loop.run])
+@pytest.mark.parametrize("end", [END, CUT, None])
+def test_a_reply_without_a_length_ends_with_a_reset_unless_it_is_complete(end: int | None, run: Run) -> None:
+    async def scenario(served: Served) -> None:
+        server, client, part = Server(served), await served.connect(), b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\na"
+        client.send(b"GET / HTTP/1.0\r\n\r\n")
+        await server.say(0, part)
+        assert await client.receive(len(part)) == part
+        await server.say(0, b"", end) if end else served.listener.close()
+        with nullcontext() if end == END else pytest.raises(ConnectionResetError):
+            assert await client.reader.read() == b""
+
+    serve(HttpListener, scenario, run=run)
 
 
 @pytest.mark.parametrize("seed", range(5))

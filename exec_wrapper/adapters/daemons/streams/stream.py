@@ -13,6 +13,7 @@ class Stream:
         """`number` orders the streams in the same way on all replicas."""
         self.tag, self.token, self.number, self.connection = tag, token, number, connection
         self.client_ended_us: int | None = None
+        self.has_all_input = False
         self._bytes_max = bytes_max
         self._output = bytearray()
         self._has_head = self._is_chunked = False
@@ -51,6 +52,9 @@ class Stream:
         if self._last_kind is not None:
             return
         is_whole = connection.is_over or connection.body.pieces is None
+        if not self._has_head and connection.is_broken and connection.is_shut:
+            self.discard()  # The server has taken its client for gone, which is no error.
+            return
         if not self._has_head and is_whole and not connection.has_switched:
             self._output += http.canonical_reply(connection.reply(), connection.method, now_us, self._bytes_max)
             connection.body, self._last_kind = Body(0), END

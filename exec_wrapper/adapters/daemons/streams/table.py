@@ -9,7 +9,7 @@ from operator import attrgetter
 from exec_wrapper.adapters.daemons.connection import ClientConnection
 from exec_wrapper.adapters.daemons.streams.leases import WAITING_BYTES_MAX, Leases
 from exec_wrapper.adapters.daemons.streams.stream import Stream
-from exec_wrapper.protocol.streams import DATA, LEASE_S, STREAMS_MAX, Tag, Visit, events_in
+from exec_wrapper.protocol.streams import DATA, LEASE_S, SHUT, STREAMS_MAX, Tag, Visit, events_in
 
 HELD_BYTES_MAX = 128 << 20
 """What all streams together may hold. Beyond it, the one that holds the most is cut."""
@@ -122,7 +122,9 @@ class StreamTable:
             stream = self._streams.get(Tag(visit.listener, name))
             if stream is None:
                 continue
-            if kind != DATA:
+            if kind == SHUT:
+                stream.has_all_input = True
+            elif kind != DATA:
                 stream.client_ended_us = stream.client_ended_us or now_us
             elif refuses_writes or not stream.connection.has_switched:
                 self._cut(stream)
@@ -160,10 +162,14 @@ class StreamTable:
         if stream.connection.unsent_bytes:
             return False
         self._sending.discard(stream)
-        if stream.client_ended_us is None:
-            return False
-        self._remove(stream)
-        return True
+        if stream.client_ended_us is not None:
+            self._remove(stream)
+            return True
+        if stream.has_all_input and not stream.connection.is_shut:
+            stream.connection.shut()
+            self._touch(stream)
+            return True
+        return False
 
     # ── the end of a run ──
 

@@ -6,9 +6,9 @@ import pytest
 
 from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RUN
-from exec_wrapper.protocol.streams import CUT, DATA, END, Event
-from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order
-from tests.exec_wrapper.adapters.daemons.kept_cell import STREAM_SITE, Listener, ask, begin
+from exec_wrapper.protocol.streams import CUT, DATA, END, SHUT, Event
+from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
+from tests.exec_wrapper.adapters.daemons.kept_cell import STREAM_SITE, Listener, ask, begin, post
 from tests.exec_wrapper.adapters.outside.replicas import body
 
 pytestmark = pytest.mark.slow
@@ -67,6 +67,21 @@ def test_the_server_gets_all_input_before_it_learns_that_a_client_has_gone(cell:
     socket = listener.open("ws(self, on_input=notes.append)")
     listener.visit(Event(DATA, socket, b"x" * 200_000), Event(END, socket))
     assert ask(cell, "sum(map(len, notes)), gone") == (200_000, [1])
+
+
+def test_a_server_can_answer_after_the_end_of_its_input_or_take_its_client_for_gone(listener: Listener) -> None:
+    socket = listener.open("ws(self, on_input=notes.append) or self.wfile.write(b''.join(notes)) and sys.exit()")
+    answered, dropped = listener.open("self.rfile.read()"), listener.open("self.rfile.read() or sys.exit()")
+    listener.visit(Event(DATA, socket, b"x" * 200_000), *(Event(SHUT, one) for one in (socket, answered, dropped)))
+    assert (listener.body(socket), listener.body(answered), listener.output[dropped]) == (b"x" * 200_000, b"b''", b"")
+    assert listener.ends == {socket: END, answered: END, dropped: CUT}
+
+
+def test_a_client_with_http_1_0_gets_each_part_at_once(cell: DaemonCell, listener: Listener) -> None:
+    request = post("stay(self, b'HTTP/1.0 200 OK')").replace(b"HTTP/1.1", b"HTTP/1.0", 1)
+    reply_to(cell, streams.tagged(request, streams.Tag(listener.name, name := "e" * 16)))
+    ask(cell, "say(b'part')"), listener.visit()
+    assert listener.output[name].endswith(b"\r\nConnection: close\r\n\r\npart")
 
 
 def test_a_server_that_reads_late_still_gets_all_input(cell: DaemonCell, listener: Listener) -> None:
