@@ -37,7 +37,7 @@ HOT = {
     "replica_manager.core.reads": "execution origin",
     "replica_manager.core.voting": "catch_up disputes settling_voter split_votes value_exchange vote_count voter",
     "replica_manager.intake": "arrival client_payloads framed_listener front_door http_framing http_head "
-    "http_connection http_listener http_ordering http_replies http_streaming paced_writer unread_replies",
+    "http_connection http_listener http_ordering http_replies http_shared http_streaming paced_writer unread_replies",
     "replica_manager.server": "health_monitor replica tally",
     "replica_manager.server.domains": "wrapper_link wrapper_session",
     "replica_manager.server.ordering": "agreement_events member_driver progress_exchange",

@@ -3,19 +3,17 @@
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import Any, cast
 
 from replica_manager.intake.arrival import BYTES_PER_S_MIN
 from replica_manager.intake.client_stream import ClientStream, StreamError
 from replica_manager.intake.front_door import Connection
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import STOPPING, ends_connection, error_reply
+from replica_manager.intake.http_shared import HttpShared
 from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome
-
-if TYPE_CHECKING:
-    from replica_manager.intake.http_listener import HttpListener
 
 PIPELINED_MAX = 16
 """How many pipelined requests may wait on one connection before reading and parsing pause.
@@ -31,7 +29,7 @@ _LATE = "a request was not completed in time"
 class HttpConnection(Connection):
     """One client connection. A subclass gets its requests one at a time, and answers them."""
 
-    def __init__(self, listener: HttpListener) -> None:
+    def __init__(self, listener: HttpShared[Any]) -> None:
         super().__init__(listener)
         self._listener = listener
         self._framer = HttpFramer(

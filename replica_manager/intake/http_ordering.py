@@ -7,21 +7,19 @@ A new id costs an entry in the agreed log. A server's listener therefore passes 
 next one, which continues its request numbers. No HTTP client ever sees an id.
 """
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 from replica_manager.intake.http_connection import HttpConnection
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, STOPPING
+from replica_manager.intake.http_shared import HttpShared
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
-
-if TYPE_CHECKING:
-    from replica_manager.intake.http_listener import HttpListener
 
 
 class OrderingConnection(HttpConnection):
     """A connection that is a `ReplySink`."""
 
-    def __init__(self, listener: HttpListener) -> None:
+    def __init__(self, listener: HttpShared[Any]) -> None:
         super().__init__(listener)
         self._client: ClientId | None = None
         self._number = 0

@@ -1,16 +1,14 @@
 """Lets a request of an HTTP connection become a stream, and passes its bytes on in both directions."""
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 from exec_wrapper.protocol.streams import token_in
 from replica_manager.intake.http_ordering import OrderingConnection
+from replica_manager.intake.http_shared import HttpShared
 from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.intake.streamed_reply import StreamedReply
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
-
-if TYPE_CHECKING:
-    from replica_manager.intake.http_listener import HttpListener
 
 _NO_WEBSOCKETS = 'a WebSocket needs a wrapped service with server = "kept"'
 _CUT = "the service was restarted before it had replied; the request may have been executed"
@@ -19,7 +17,7 @@ _CUT = "the service was restarted before it had replied; the request may have be
 class StreamingConnection(OrderingConnection):
     """A connection that is a `StreamClient`."""
 
-    def __init__(self, listener: HttpListener) -> None:
+    def __init__(self, listener: HttpShared[Any]) -> None:
         super().__init__(listener)
         self._stream_id = ""
         """Set if the current request is tagged."""

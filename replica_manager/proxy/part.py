@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from replica_manager.intake.front_door import FrontDoor
-from replica_manager.intake.http_listener import RequestObserver
+from replica_manager.intake.http_shared import RequestObserver
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.client_pool import MarkFor, no_mark
