@@ -9,8 +9,11 @@ from exec_wrapper.protocol.operator_requests import JOB, RESTART, RESUME, RUN, S
 START, TIMERS, STOP = "the server's start", "the server's timers", "the server's stop"
 START_S: Final = 10
 """The server starts this long before its first request, since a start may wait for timers."""
-DAY_OF_PAUSES_S: Final = (1, 5, 60, 1, 3600, 1, 86_400, 1)
-"""In the second after a leap of the clock, the timers fire that a late timer has set."""
+DAY_OF_PAUSES_S: Final = (1, 5, 60, 1, 7200, 1, 86_400, 1)
+"""In the second after a leap of the clock, the timers fire that a late timer has set.
+
+A leap of up to an hour may be made in steps (J4), in which a frequent job would run hundreds of times.
+"""
 _ROUNDS_MAX: Final = 600
 """Of a start or a stop."""
 _TIMER_ROUNDS_MAX: Final = 20
