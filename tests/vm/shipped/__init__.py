@@ -1,6 +1,7 @@
 """Popular applications, packed as their makers pack them, on the operator's way from a compose file to a cell.
 
-Each has a package here, with `install.sh`, a compose project in `project/`, and what `Application` lists.
+Each has a package here, with `install.sh`, a compose project in `project/`, and what `Application` lists. One that no
+cell can serve has `REFUSAL`, a part of the message of its conversion, instead of `Client`.
 """
 
 from collections.abc import Callable, Mapping

@@ -73,7 +73,14 @@ class Way:
             compose = project / "compose.yaml"
             compose.write_text(compose.read_text().replace("$IMAGE", image))
             with timed("spare service new"):
-                subprocess.run(spare_command("service", "new", self._name, "--from", "."), cwd=project, check=True)
+                command = spare_command("service", "new", self._name, "--from", ".")
+                done = subprocess.run(command, cwd=project, check=False, stderr=subprocess.PIPE, text=True)
+        print(done.stderr, flush=True)
+        if refusal := getattr(self._application, "REFUSAL", ""):
+            assert (bool(done.returncode), refusal in done.stderr) == (True, True)
+            print("refused, as it must be")
+            sys.exit(0)
+        done.check_returncode()
 
     def build(self) -> None:
         subprocess.run(spare_command("image", "build", "."), cwd=self._site, check=True)

@@ -6,6 +6,7 @@ from tests.containers.local_images import base_layer
 
 FIRST_PAGE = "/"
 LEFT_OUT = ()
+REFUSAL = "ROUNDCUBEMAIL_DEFAULT_HOST"
 _ENTRY = """#!/bin/bash
 chown www-data /var/roundcube/db
 cat > /etc/roundcube/config.inc.php <<END
