@@ -108,7 +108,8 @@ def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[st
 
 def has_differing_votes(found: Mapping[str, Any]) -> bool:
     """Return whether a result of `explain_sequence` describes a dispute."""
-    return len({vote.get("digest") for vote in found.get("votes", ())} - {None}) > 1
+    cast = (vote for vote in found.get("votes", ()) if vote.get("verdict") != "abstains")
+    return len({vote.get("digest") for vote in cast} - {None}) > 1
 
 
 def latest_dispute(config: Config, timeout_s: float) -> int:

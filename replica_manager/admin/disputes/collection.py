@@ -8,10 +8,12 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from hashlib import sha256
 from typing import Any, Literal
 
 import msgspec
 
+from exec_wrapper.protocol.wire import DAEMON_LOST
 from replica_manager.admin.disputes.differences import Excerpt, excerpts, first_differing_block
 from replica_manager.admin.disputes.evidence import BLOCK_BYTES, MaskedEvidence, MaskedResult, masked_request_line
 from replica_manager.admin.hostile_text import safe_text
@@ -26,6 +28,8 @@ PLACES_SHOWN = 3
 _HTTP_VERSION = re.compile(rb" HTTP/1\.[01]\Z")
 _UPDATE_DIGITS = 64
 """Under best-effort determinism, a digest in hexadecimal ends with this many digits for the update."""
+_ABSTENTION = sha256(DAEMON_LOST).hexdigest()
+"""Begins the vote of a domain that lacks the kept server or a daemon."""
 
 Verdict = Literal["agreed", "outvoted", "undecided"]
 
@@ -154,6 +158,8 @@ def assemble(ask: Callable[[int], Sequence[Any]]) -> Dispute | None:
     results = _results(report)
     lost = [result for result in results if result.reply is None]
     notes = [f"no server that responded has the result of {_names(result)}" for result in lost]
+    if abstainers := sorted(report.votes.keys() - _cast_votes(report).keys()):
+        notes.append(f"{', '.join(abstainers)} abstained, for lack of the memory of the kept server or of a daemon")
     held = [result for result in results if result.reply is not None]
     differences: list[Difference] = []
     for other in held[1:]:
@@ -199,8 +205,15 @@ def _summarize(report: _Report) -> DisputeSummary:
     text = safe_text(_HTTP_VERSION.sub(b"", line))
     if len(text) > REQUEST_LINE_CHARACTERS_MAX:
         text = text[:REQUEST_LINE_CHARACTERS_MAX] + "..."
-    outvoted = sorted(domain for domain, digest in report.votes.items() if _verdict(report, digest) == "outvoted")
+    votes = _cast_votes(report)
+    outvoted = sorted(domain for domain, digest in votes.items() if _verdict(report, digest) == "outvoted")
     return DisputeSummary(report.sequence, report.timestamp_us, report.outcome, text, tuple(outvoted))
+
+
+def _cast_votes(report: _Report) -> dict[str, str]:
+    """Return the votes without the abstentions, which are no dissent (J2, Z8)."""
+    abstentions = {vote for vote in report.votes.values() if vote.startswith(_ABSTENTION)} - {report.stable_digest}
+    return {domain: digest for domain, digest in report.votes.items() if digest not in abstentions}
 
 
 def _verdict(report: _Report, digest: str) -> Verdict:
@@ -214,7 +227,7 @@ def _verdict(report: _Report, digest: str) -> Verdict:
 
 def _results(report: _Report) -> tuple[Result, ...]:
     results = []
-    for digest in set(report.votes.values()):
+    for digest in set(_cast_votes(report).values()):
         domains = tuple(sorted(domain for domain, vote in report.votes.items() if vote == digest))
         verdict, value = _verdict(report, digest), report.evidence.results.get(digest)
         if value is None:

@@ -26,6 +26,7 @@ from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER,
 from exec_wrapper.stores.labels import describe_update
 from replica_manager.admin.disputes.nfs_evidence import nfs_request
 from replica_manager.admin.disputes.sql_evidence import SqlEvidence, is_sql
+from replica_manager.admin.disputes.stream_evidence import LINE, StreamEvidence
 from replica_manager.admin.masking import KNOWN_BYTES, KNOWN_MAX, credentials_in, marker, mask
 from replica_manager.protocol.control_messages import (
     EXAMINED_BYTES_MAX,
@@ -149,7 +150,6 @@ def masked_evidence(
     """Mask a request and the results for it.
 
     The arguments, input and output of a management command are masked whole, because only admins may see them.
-    So are a visit and its reply.
 
     Args:
         request: the request or its beginning.
@@ -159,7 +159,11 @@ def masked_evidence(
     """
     request = request and without_mark(request)
     sql = SqlEvidence(request or b"", key) if is_sql(request or b"", values.values()) else None
-    shown, known = (mask(sql.request, key, sql.known), sql.known) if sql else _masked_request(request or b"", key)
+    visit = StreamEvidence(request, key) if request is None or request.startswith(streams.PREFIX) else None
+    if sql:
+        shown, known = mask(sql.request, key, sql.known), sql.known
+    else:
+        shown, known = (visit.request, visit.known) if visit and request else _masked_request(request or b"", key)
     nfs = nfs_request(request or b"")
     results = {}
     for digest, (reply, update) in values.items():
@@ -167,9 +171,11 @@ def masked_evidence(
         answer = _Message(b"", sql.reply(examined)) if sql else _decode(examined, key, EXAMINED_BYTES_MAX)
         if nfs:
             answer = _Message(*nfs.split_reply(examined))
-        if shown.startswith((_COMMAND, streams.PREFIX)) or (request is None and EXIT_STATUS_HEADER in answer.head):
+        if shown.startswith((_COMMAND, LINE)) or (request is None and EXIT_STATUS_HEADER in answer.head):
             answer = _Message(answer.head, marker(answer.body, key))
         texts = _masked_parts(answer, sql.update(change) if sql else change, key, known)
+        if visit and (events := visit.reply(examined)) is not None:
+            texts["body"] = events
         parts = {name: _describe(text, block) for name, text in texts.items()}
         results[digest.hex()] = MaskedResult(len(reply), len(update), parts, _places(update, key, known))
     return MaskedEvidence(None if request is None else shown[:BLOCK_BYTES], results)
@@ -178,6 +184,8 @@ def masked_evidence(
 def masked_request_line(request: bytes) -> bytes:
     """Return the beginning of a request's first line, of its last SQL statement, or of its NFS call."""
     request = without_mark(request)
+    if request.startswith(streams.PREFIX):
+        return LINE
     if nfs := nfs_request(request):
         return mask(nfs.line)[:CONTEXT_BYTES]
     if is_sql(request):
@@ -193,8 +201,6 @@ def _masked_request(request: bytes, key: bytes) -> tuple[bytes, list[bytes]]:
     if groups.is_envelope(request):
         masked, known = _masked_members(request, key, [])
         return masked_request_line(request) + masked, known
-    if request.startswith(streams.PREFIX):  # No pattern finds a credential in the scrambled frames of a WebSocket.
-        return streams.PREFIX + marker(request, key), []
     if request.startswith(_COMMAND):
         # The service may repeat any argument or line of input, or the value in `name=value`, so all count as known.
         line, _, rest = request.partition(b"\r\n")

@@ -150,9 +150,8 @@ class SettlingVoter(Voter):
         elif domain not in record.votes:
             if record.votes:
                 self._note_lag(domain, record)
-                for other in record.votes:
-                    if record.votes[other] != digest:
-                        self.evidence.keep(record)
+                if len({digest, *record.votes.values()} - {ABSTAINED}) > 1:  # Abstentions would displace real disputes.
+                    self.evidence.keep(record)
             else:
                 record.first_vote_ms = self.now_ms
             record.votes[domain] = digest

@@ -15,11 +15,11 @@ REQUEST = b"POST /login HTTP/1.1\r\nContent-Type: application/x-www-form-urlenco
 Value = tuple[bytes, bytes]
 
 
-def make_dispute(first: Value, second: Value | None, request: bytes = REQUEST) -> Dispute:
+def make_dispute(first: Value, second: Value | None, request: bytes | None = REQUEST, **others: str) -> Dispute:
     def report(digest: bytes, value: Value | None, block: int) -> dict[str, Any]:
         masked = masked_evidence(request, {} if value is None else {digest: value}, b"key", block)
-        facts = {"sequence": 7, "timestamp_us": 1, "outcome": "stable", "request_bytes": len(request)}
-        votes = {"s0.g1": b"a".hex(), "s1.g1": b"b".hex()}
+        facts = {"sequence": 7, "timestamp_us": 1, "outcome": "stable", "request_bytes": len(request or b"")}
+        votes = {"s0.g1": b"a".hex(), "s1.g1": b"b".hex(), **others}
         return {**facts, "stable_digest": b"a".hex(), "votes": votes, "evidence": msgspec.to_builtins(masked)}
 
     found = assemble(lambda block: [report(b"a", first, block), report(b"b", second, block)])

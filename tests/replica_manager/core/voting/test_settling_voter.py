@@ -510,7 +510,7 @@ def test_abstentions_neither_win_nor_keep_a_server_from_proposing() -> None:
     bench.hear(WRITE, P1)
     assert bench.proposed() == [Settle(1, "", *WRITE)]
     bench.voter.on_decided(Settle(1, "", *WRITE))
-    assert (bench.reported(), feed.rewinding_to) == ([], 1)
+    assert (bench.reported(), feed.rewinding_to, bench.voter.evidence.kept) == ([], 1, {})
 
 
 def test_a_request_is_void_if_too_few_domains_have_the_server() -> None:
