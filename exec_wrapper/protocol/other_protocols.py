@@ -1,6 +1,7 @@
 """Recognizes addresses of servers that speak neither HTTP nor SMTP, and that a domain therefore cannot reach."""
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 _PORTS: Final = {
@@ -20,12 +21,15 @@ OFF: Final = re.compile(r"(?i)|0|false|no|off|none|null|disabled?")
 """The values that switch a feature off."""
 _BARE_TLS: Final = ("tls", "ssl")
 _ADDRESS: Final = re.compile(r"(?:([a-z0-9]+)://(?:[^/\s]*@)?)?([\w.-]+)(?::([0-9]{1,5}))?(?:[/,; ].*)?", re.I | re.S)
-_NAMES_A_SERVER: Final = re.compile(r"(?i)(host|hostname|server|addr|address|url|uri)s?$")
+_NAMES_A_SERVER: Final = re.compile(r"(?i)(host|hostname|server|addr|address|url|uri)s?(_?[0-9]+)?$")
+_WORDS: Final = re.compile(r"[A-Z]?[a-z]+3?|[A-Z]+3?(?![a-z])")
+_MAILBOX_HOST: Final = re.compile(r"(?i)(?:(imap)|pop)[s0-9]*(?:\.[\w-]+){2,}")
+"""Such as imap.example.org. A name that begins with another protocol, such as ftp, is often a web site's too."""
 _SENDS_MAIL: Final = re.compile(r"(?i)smtp|(^|_)e?mail(er)?_|:(25|465|587)$")
 
 
-def needed_protocol(variable: str, value: str) -> tuple[str, str] | None:
-    """Return the protocol and the host, if a variable names such a server."""
+def needed_protocol(variable: str, value: str, others: Mapping[str, str] | None = None) -> tuple[str, str] | None:
+    """Return the protocol and the host, if a variable names such a server. One of the `others` may have its port."""
     if OFF.fullmatch(value) or not (address := _ADDRESS.fullmatch(value)):
         return None
     scheme, host, port = (address[1] or "").lower(), address[2], int(address[3] or 0)
@@ -33,7 +37,17 @@ def needed_protocol(variable: str, value: str) -> tuple[str, str] | None:
         return _BY_SCHEME[scheme], host
     if scheme not in _BARE_TLS and (scheme or not _NAMES_A_SERVER.search(variable)):
         return None
-    named = (_BY_SCHEME[word] for word in re.split("[_.-]", variable.lower()) if word in _BY_SCHEME)
-    if protocol := BY_PORT.get(port) or next(named, None):
+    port = port or _port_beside(variable, others or {})
+    words = map(str.lower, _WORDS.findall(_NAMES_A_SERVER.sub("", variable)))
+    if protocol := BY_PORT.get(port) or next((_BY_SCHEME[word] for word in words if word in _BY_SCHEME), None):
         return protocol, host
+    if (mailbox := _MAILBOX_HOST.fullmatch(host)) and not port and "smtp" not in variable.lower():
+        return "IMAP" if mailbox[1] else "POP3", host
     return ("a protocol other than HTTP", host) if scheme and not _SENDS_MAIL.search(f"{variable}={value}") else None
+
+
+def _port_beside(variable: str, others: Mapping[str, str]) -> int:
+    """Return the value of A_PORT for A_HOST, or 0."""
+    name = _NAMES_A_SERVER.sub(r"port\2", variable).lower()
+    found = (text for other, text in others.items() if other.lower() == name and re.fullmatch("[0-9]{1,5}", text))
+    return int(next(found, 0))

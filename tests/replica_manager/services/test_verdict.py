@@ -204,6 +204,10 @@ def test_a_compose_file_alone_gives_a_verdict() -> None:
         ("MAIL_HOST", "ssl://hunter2.test:993", "IMAP"),
         ("IMAP_SERVER", "hunter2.test", "IMAP"),
         ("INBOX_HOST", "hunter2.test:110", "POP3"),
+        ("WEBMAIL_DEFAULT_HOST", "imap.hunter2.test", "IMAP"),
+        ("MAILHOST", "pop3.hunter2.test", "POP3"),
+        ("imapHost", "hunter2.test", "IMAP"),
+        ("LDAPSERVER_2", "hunter2.test", "LDAP"),
         ("USERS", "ldaps://a:hunter2@users.test/dc=a", "LDAP"),
     ],
 )
@@ -219,6 +223,7 @@ def test_a_server_with_another_protocol_is_refused(name: str, value: str, protoc
 def test_mail_calls_and_the_own_ports_of_an_application_need_no_other_protocol() -> None:
     variables = {"A_SMTP_SERVER": "tls://a.test", "MAIL_HOST": "ssl://a.test", "RELAY": "ssl://a.test:465"}
     variables |= {"LDAP_HELP_URL": "https://a.test", "LDAP_USER": "a.b", "IMAP_HOST": "", "SFTP_ADDR": "0.0.0.0:2022"}
+    variables |= {"B_SMTP_HOST": "imap.a.test", "MIRROR_HOST": "ftp.a.test", "VIRTUAL_HOST": "pop.test"}
     report = convert({"web": {"image": "a", "environment": variables}})
     assert not headings(report)
     assert "A_SMTP_SERVER: to send mail" in report
