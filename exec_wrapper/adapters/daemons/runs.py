@@ -34,6 +34,8 @@ from exec_wrapper.protocol.description import Process
 from exec_wrapper.protocol.operator_requests import SERVER
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_FAILING, Notice
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.redis import RedisStore
+from exec_wrapper.stores.redis.server import NAME as REDIS
 
 _logger = logging.getLogger(__name__)
 
@@ -165,6 +167,11 @@ class Daemons:
         """Return the record of a daemon."""
         return rules.read_life(self._keeper.store, name)
 
+    def end_subscriptions(self) -> None:
+        """Before a request, drop those of the daemons that have no life. That is a part of its update (Z10)."""
+        if isinstance(redis := self._upkeep.state.stores.get(REDIS), RedisStore):
+            redis.retain(known.number for name, known in self._known.items() if self.life(name).history)
+
     def waiting(self, timestamp_us: int) -> dict[str, str]:
         """Return the token of the next step of each daemon that has one."""
         lives = ((name, self.life(name)) for name in self._of_gateway)
@@ -247,6 +254,7 @@ class Daemons:
                 life = life._replace(is_cron=life.is_cron or parking.is_cron(daemon.programs))
             elif not daemon.calls and daemon.is_ahead(rules.last_time_us(life, now_us)) and life == before:
                 return self._keeper.ledger.end_run(execution, _reply(life.token, rules.WAIT_MS_MIN), None, life.token)
+            self.end_subscriptions()
             with daemon.keeping_sessions(), ExitStack() as stack:
                 stack.callback(self._service.cache_files.note_daemon, name)
                 ending = self._run(daemon, execution, life, has_changed)
@@ -254,6 +262,7 @@ class Daemons:
                 life = life._replace(is_cron=parking.is_cron(daemon.programs))
             changes = self._upkeep.state.read_early()
             has_written = bool(changes or execution.deferred or daemon.calls or execution.resume)
+            has_written |= self._service.shim.take_notification()
         except BaseException:
             self.kill(name)
             raise

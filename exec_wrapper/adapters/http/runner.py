@@ -341,10 +341,16 @@ class Runner:
         try:
             if self._upkeep.start_if_ordered(execution.request.context):
                 unread = None
+            if not (unread or execution.is_tentative):
+                self._daemons.end_subscriptions()
+            self._take_notification()
             messages = self._service.shim.database_messages
             verdict = run()
             if not verdict.keeps_changes:
                 return self._carry_out(verdict, context)
+            if self._take_notification() and not verdict.writes:  # Only a request with an update can be undone (Z10).
+                unread = [OUTSIDE_STORE]
+                verdict = verdict if self._state.read_early() else verdict._replace(writes=self._ledger.mark(execution))
             self._keeper.write(verdict)
             messages = messages if unread else self._service.shim.database_messages
             update = self._state.capture(context.sequence, unread)
@@ -360,6 +366,10 @@ class Runner:
             return self._carry_out(fail(http.UPDATE_TOO_LARGE), context)
         return verdict.reply, update
 
+    def _take_notification(self) -> bool:
+        """Return whether the service has sent one since the last call, and has daemons that may listen."""
+        return self._service.shim.take_notification() and bool(self._daemons)
+
     def _run(self, work: Work, execution: Execution) -> Verdict:
         """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
         try:
@@ -367,7 +377,8 @@ class Runner:
                 reply = work(execution.request.context)
         except Parked:
             return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
-        verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
+        has_changes = execution.is_tentative and (self._take_notification() or bool(self._state.peek()))
+        verdict = self._ledger.finish(execution, reply, has_changes)
         if not verdict.keeps_changes:
             self._upkeep.are_caches_stale = True
             with self._upkeep.paused():
@@ -474,6 +485,7 @@ class Runner:
 
     def _run_members(self, members: list[bytes], context: RequestContext) -> list[bytes]:
         replies: list[bytes] = []
+        self._daemons.end_subscriptions()
         deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
         free_us, _ = 0, self._service.shim.take_tick_count()
         for member, agreed in zip(members, member_contexts(context, len(members)), strict=True):

@@ -193,7 +193,7 @@ class Ledger:
         if execution.is_tentative and (has_changes or execution.deferred):
             return self._turn(execution.ordered).busy() if self.is_held else Verdict(losses.REFUSED, {})
         # It may have left a message for a kept server. Only an update makes that run, or lets a void request be undone.
-        mark: Writes = {_LAST_COMMAND: new_id(execution.ordered, 0).encode()} if self._keeps_server else {}
+        mark = self.mark(execution) if self._keeps_server else {}
         if not (execution.deferred or execution.resume or execution.request.job):
             return Verdict(reply, mark, True)
         if execution.has_missed_effect:
@@ -202,6 +202,10 @@ class Ledger:
         turn.queue(execution.deferred)
         verdict = turn.verdict(turn.end(execution, reply))
         return verdict._replace(writes=verdict.writes | mark, keeps_changes=True)
+
+    def mark(self, execution: Execution) -> Writes:
+        """Return writes that only give a request an update."""
+        return {_LAST_COMMAND: new_id(execution.ordered, 0).encode()}
 
     def park(self, execution: Execution, changes: bytes) -> Verdict:
         """The service was stopped at a call. `changes` is what it had changed, which matters if `needs_prefix`."""

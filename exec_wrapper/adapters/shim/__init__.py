@@ -184,6 +184,7 @@ class _Page(ctypes.Structure):
         ("daemon_monotonic_ns", c_int64),
         ("run_time_us", c_int64),
         ("lists_launches", c_uint8),
+        ("has_notified", c_uint8),
         ("parked", c_uint64 * (3 * PARKED_MAX)),
         ("stores", c_char * 2048),
         ("terminators", c_uint8 * (32 * 6)),
@@ -410,6 +411,11 @@ class Shim:
     def name_daemon(self, number: int, holds_pops: bool = False) -> None:
         """Say which daemon runs in the open request, counted from 1, and whether Redis is to give it no further job."""
         self._page.daemon, self._page.holds_pops = number, holds_pops
+
+    def take_notification(self) -> bool:
+        """Return whether the service has asked PostgreSQL to send one since the last call, even if nobody listens."""
+        has_notified, self._page.has_notified = bool(self._page.has_notified), 0
+        return has_notified
 
     @property
     def notifications_path(self) -> Path:

@@ -13,7 +13,7 @@ which the first N subscribe to a topic that has N subscribers.
 
 import select
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
@@ -54,17 +54,19 @@ class Subscriber:
         self.kinds: Counter[bytes] = Counter()
         self.seen = 0
         """The number of messages at the end of its daemon's last run. Those can be replayed, but not undone."""
-        self.has_overflowed = False
         self._waiting: deque[tuple[int, _Message]] = deque()
         self._size = 0
 
+    @property
+    def has_overflowed(self) -> bool:
+        """Whether the connection must be closed, unless the last message is undone."""
+        return self._size > UNREAD_BYTES_MAX
+
     def add(self, number: int, message: _Message) -> None:
-        """Let a message wait. Beyond the limit, all are dropped, and the connection must be closed."""
-        self._waiting.append((number, message))
-        self._size += message.size
-        self.has_overflowed |= self._size > UNREAD_BYTES_MAX
-        if self.has_overflowed:
-            self._waiting.clear()
+        """Let a message wait. The one that exceeds the limit is the last, so undoing it also undoes all that follow."""
+        if not self.has_overflowed:
+            self._waiting.append((number, message))
+            self._size += message.size
 
     def drop_after(self, number: int) -> None:
         """Forget the messages that are undone."""
@@ -72,9 +74,9 @@ class Subscriber:
             self._size -= self._waiting.pop()[1].size
 
     def take(self, protocol: int, enough_bytes: int) -> bytearray:
-        """Remove and encode the first messages."""
+        """Remove and encode the first messages. After an overflow, there are none."""
         data = bytearray()
-        while self._waiting and len(data) < enough_bytes:
+        while self._waiting and len(data) < enough_bytes and not self.has_overflowed:
             (name, kind), channel, payload = message = self._waiting.popleft()[1]
             self._size -= message.size
             data += encode_push([kind + b"message", *[name] * (kind == PATTERN), channel, payload], protocol)
@@ -95,7 +97,7 @@ class Channels:
         self._open: dict[int, Subscriber] = {}
         """Those that have subscribed, by their descriptors."""
         self._closed: list[Subscriber] = []
-        """A kill is not ordered, so these stay in the state until their daemon runs or starts."""
+        """A kill is not ordered, so these stay in the state until their daemon runs, or until `end_life`."""
         self._hangups = select.poll()
         self._earlier_counts: dict[tuple[Topic, int], int] = {}
         self._earlier_number = 0
@@ -144,7 +146,12 @@ class Channels:
             for topic in list(subscriber.topics):
                 self.unsubscribe(subscriber, topic)
 
-    def begin_life(self, daemon: int) -> None:
+    def retain(self, living: Collection[int]) -> None:
+        """End the subscriptions of all other daemons. They have crashed, or are no longer in the description."""
+        for daemon in sorted({daemon for counts in self._counts.values() for daemon in counts} - {0, *living}):
+            self.end_life(daemon)
+
+    def end_life(self, daemon: int) -> None:
         """End the subscriptions of the daemon's last life, whether this replica has had it or not."""
         for subscriber in [one for one in self._open.values() if one.daemon == daemon]:
             self.close(subscriber)

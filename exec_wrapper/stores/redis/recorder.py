@@ -88,6 +88,8 @@ class Recorder:
         self._copied: set[tuple[int, bytes]] = set()
         """The databases and keys that the undo data restores as a whole, so that later writes need not save them."""
         self._has_written = False
+        self.awaited: set[bytes] = set()
+        """The keys for which a blocked command waits. A write to one of them removes it."""
         self.skip_log()
 
     # ── commands ──
@@ -208,6 +210,8 @@ class Recorder:
         for is_removal, group in groupby(self._read_log(), lambda entry: entry[1][0] == b"DEL"):
             for database, command in sorted(group) if is_removal else group:
                 self._update.append(record(database, command))
+                if self.awaited:
+                    self.awaited.difference_update(command)
                 if command[0] in hashes.SHRINKING:
                     shrunk.update((database, key) for key in self.keys(command))
                 if self._undo is not None:

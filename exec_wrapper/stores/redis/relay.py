@@ -6,6 +6,7 @@ so that the adapter restarts both and rebuilds the store.
 
 import hashlib
 import os
+import select
 import selectors
 import socket
 import sys
@@ -60,6 +61,10 @@ class _Peer:
         """If set, the first command in `received` waits for data. 0 means that it has no timeout."""
         self.blocked: Command = []
         """That command, as `Session.fixed` has returned it."""
+        self.keys: frozenset[bytes] = frozenset()
+        """The keys for which it waits."""
+        self.popped: bytes | None = None
+        """Its reply, if it has got its data while another thread was working."""
         self.received, self.unsent = bytearray(), bytearray()
 
     def is_running(self) -> bool:
@@ -70,10 +75,24 @@ class _Peer:
         """Return whether it is running, and may take data."""
         return self.is_running() and not (self.page and self.page.holds_pops)
 
+    def wants_data(self) -> bool:
+        """Return whether its blocked command is to be tried. The client may have gone, unnoticed by the relay."""
+        hangups = select.poll()
+        hangups.register(self.socket, select.POLLRDHUP)
+        return self.popped is None and self.may_pop() and not hangups.poll(0)
+
     def has_open_transaction(self) -> bool:
         """For a daemon, a `WATCH` counts as a transaction too."""
         session = self.session
         return session is not None and (session.is_in_transaction or (session.is_watching and bool(self.daemon)))
+
+
+def _attempt(peer: _Peer) -> bytes:
+    """Run a blocking command. Once it waits, it goes on if its only key gets another type."""
+    assert peer.session is not None
+    reply = peer.session.answer(peer.blocked)
+    is_waiting = peer.blocked_until_us is not None and len(peer.keys) == 1
+    return peer.session.no_data if is_waiting and reply.startswith(b"-WRONGTYPE") else reply
 
 
 class Relay:
@@ -180,6 +199,8 @@ class Relay:
                 peer.unsent += peer.session.take_messages(UNREAD_BYTES_MAX)
                 if peer.session.subscriber.has_overflowed:
                     return False
+                if peer.blocked_until_us is None:
+                    self._pop_for_blocked()
             reply = self._reply(peer, command) if command else b""
             if reply is None:
                 return True
@@ -200,7 +221,8 @@ class Relay:
         if until_us is None:
             until_us = page.time_us + timeout_us if timeout_us else 0
             peer.blocked = session.fixed(command)
-        reply = None if page.holds_pops else session.answer(peer.blocked)
+            peer.keys = frozenset(self._recorder.keys([command[0].upper(), *command[1:]]))
+        reply, peer.popped = peer.popped or (None if page.holds_pops else _attempt(peer)), None
         is_blocked = reply is None or (reply in _NOTHING and not 0 < until_us <= page.time_us)
         if is_blocked and peer.blocked_until_us is None:
             self._blocked.append(peer)
@@ -209,11 +231,25 @@ class Relay:
         peer.blocked_until_us = until_us if is_blocked else None
         return None if is_blocked else reply
 
+    def _pop_for_blocked(self) -> None:
+        """As in Redis, a blocked command gets new data before any later command does. Its reply waits for `_wake`.
+
+        Sending it now would wake a thread at a point that depends on real time.
+        """
+        awaited = self._recorder.awaited
+        while stirred := [peer for peer in self._blocked if not peer.keys <= awaited and peer.wants_data()]:
+            for peer in stirred:
+                if (reply := _attempt(peer)) not in _NOTHING:
+                    peer.popped = reply
+                    break  # An earlier one may wait for a list that this has filled.
+            else:
+                awaited.update(*(peer.keys for peer in stirred))
+
     def _wake(self) -> list[int]:
         """See `RedisStore.wake`."""
         count, waiting = 0, self._blocked[::-1]
         while waiting:
-            if (peer := waiting.pop()).may_pop():
+            if (peer := waiting.pop()).may_pop() or (peer.popped and peer.is_running()):
                 size, moves = len(peer.received), peer.blocked[0].upper() in _MOVES
                 is_open = self._answer(peer)
                 self._send(peer)
@@ -284,8 +320,11 @@ class Relay:
             self._recorder.flush()
         elif name == b"BEGIN":
             self._scripts.pop(int(command[1]), None)
-            channels.begin_life(int(command[1]))
+            channels.end_life(int(command[1]))
+        elif name == b"RETAIN":
+            channels.retain([*map(int, command[1:])])
         elif name == b"END":
+            self._recorder.awaited.clear()  # An update may fill them, and replicas must agree on the next attempts.
             channels.end_run(int(command[1]))
         elif name == b"APPLY":
             channels.apply(command[1:])

@@ -39,8 +39,8 @@ _REFUSED = (
 )
 """Refused in scripts too. Outside of scripts, any command that is neither about data nor answered here is refused."""
 _REFUSED_NAMES = frozenset(_REFUSED.split())
-_PASSED = (b"ECHO", b"TIME", b"PUBSUB")
-_FOR_SUBSCRIBERS = re.compile(rb"[PS]?(UN)?SUBSCRIBE|PING|QUIT")
+_PASSED = (b"ECHO", b"TIME")
+_FOR_SUBSCRIBERS = re.compile(rb"[PS]?(UN)?SUBSCRIBE|PING|QUIT|RESET")
 _KEYSPACE = re.compile(rb"__key(space|event)?[@*]")
 _IS_SUBSCRIBED = (
     "ERR Can't execute '%s': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
@@ -55,7 +55,7 @@ _ORDERED = frozenset(
     [
         *_SETS,
         *b"KEYS HKEYS HVALS HGETALL SCAN SSCAN HSCAN ZSCAN SORT SORT_RO".split(),
-        *b"RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER PUBSUB".split(),
+        *b"RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER".split(),
     ]
 )
 """The commands that order.lua replaces."""
@@ -140,6 +140,11 @@ class Session:
         """Whether `WATCH` is in force."""
         return self._watcher is not None
 
+    @property
+    def no_data(self) -> bytes:
+        """The reply to a blocking command that has timed out, or to a transaction that `WATCH` has stopped."""
+        return b"*-1\r\n" if self._protocol == 2 else encode(None, 3)
+
     def timeout_us(self, command: Command) -> int | None:
         """Return how long a command waits for data, with 0 for ever. Return None if it does not wait."""
         words = [word.upper() for word in command[:6]]
@@ -149,7 +154,8 @@ class Session:
         if not self._is_admitted:
             return None
         if words[0].startswith(b"X"):
-            at = words.index(b"BLOCK") + 1 if b"BLOCK" in words[:-1] else 0
+            options = words[: words.index(b"STREAMS") if b"STREAMS" in words else -1]  # A key may be named BLOCK.
+            at = options.index(b"BLOCK") + 1 if b"BLOCK" in options else 0
             unit_us = 1000
         else:
             at = 1 if words[0] in (b"BLMPOP", b"BZMPOP") else -1
@@ -194,7 +200,7 @@ class Session:
         except CommandFailed as error:
             self._is_queue_invalid = True
             return encode(error)
-        if self._queue is not None and name not in (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"QUIT"):
+        if self._queue is not None and name not in (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"QUIT", b"RESET"):
             self._queue.append(command)
             return b"+QUEUED\r\n"
         try:
@@ -204,7 +210,7 @@ class Session:
 
     def _find(self, name: bytes, length: int) -> Callable[..., bytes]:
         """Return the method that answers a command of `length` words, or raise `CommandFailed`."""
-        if not self._is_admitted and name not in (b"AUTH", b"HELLO", b"QUIT"):
+        if not self._is_admitted and name not in (b"AUTH", b"HELLO", b"QUIT", b"RESET"):
             raise CommandFailed(_NOT_ADMITTED)
         if name == EXPIRE.encode() and length == 1:
             return self._delete_expired
@@ -275,6 +281,11 @@ class Session:
     def _on_publish(self, *command: bytes) -> bytes:
         self._channels.settle(self._lane.daemon)
         return self._run_plain(*command) if self._channels.has_subscribers else encode(0)
+
+    def _on_pubsub(self, *command: bytes) -> bytes:
+        if self._channels.has_subscribers:  # Only an ordered request drops those of a daemon that has crashed.
+            self._require_writable()
+        return self._run_in_order(*command)
 
     def _on_subscribe(self, command: bytes, *names: bytes) -> bytes:
         daemon = self.subscriber.daemon
@@ -371,7 +382,7 @@ class Session:
         if self._is_queue_invalid:
             raise CommandFailed("EXECABORT Transaction discarded because of previous errors.")
         if has_changed:
-            return b"*-1\r\n" if self._protocol == 2 else encode(None, 3)
+            return self.no_data
         return b"*%d\r\n" % len(queue) + b"".join(map(self.answer, queue))
 
     _on_discard = _on_exec
@@ -429,6 +440,14 @@ class Session:
             raise CommandFailed("WRONGPASS invalid username-password pair or user is disabled.")
         self._is_admitted = True
         return OK
+
+    def _on_reset(self, _: bytes) -> bytes:
+        for topic in list(self.subscriber.topics):
+            self._channels.unsubscribe(self.subscriber, topic)
+        self.unwatch()
+        self._queue, self._name, self._database, self._protocol = None, None, 0, 2
+        self._is_admitted = not self._password
+        return b"+RESET\r\n"
 
     def _on_quit(self, *_: bytes) -> bytes:
         self.has_quit = True

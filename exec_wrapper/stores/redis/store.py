@@ -4,7 +4,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -150,6 +150,11 @@ class RedisStore:
     def begin_life(self, daemon: int) -> None:
         """The daemon with this number starts, without cached scripts or subscriptions. `capture` must follow."""
         self._control(b"BEGIN", b"%d" % daemon)
+
+    def retain(self, living: Iterable[int]) -> None:
+        """End the subscriptions of all daemons but those with these numbers. `capture` must follow."""
+        with suppress(ConnectionLost):  # `capture` reports that.
+            self._control(b"RETAIN", *(b"%d" % daemon for daemon in living))
 
     def end_run(self, daemon: int) -> None:
         """That daemon is frozen again. `capture` must follow."""

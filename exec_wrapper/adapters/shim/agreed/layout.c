@@ -72,6 +72,7 @@ struct shared_page {
     int64_t daemon_monotonic_ns;                               /* the supervisor's clock; see clocks.c */
     int64_t run_time_us;                                       /* the agreed time of a daemon's run; see files.c */
     uint8_t lists_launches;                                    /* see parking.c */
+    uint8_t has_notified;                                      /* see listeners.c */
     struct parked { uint64_t digest, mark, exits; } parked[PARKED_MAX];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
     uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */

@@ -14,6 +14,7 @@ static long counted_utility(EIGHT_WORDS) {
         "|BEGIN|START TRANSACTION|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET|RESET|SHOW|SET CONSTRAINTS|LOCK TABLE|PREPARE|"
         "EXECUTE|DEALLOCATE|DEALLOCATE ALL|DECLARE CURSOR|FETCH|MOVE|CLOSE CURSOR|CLOSE CURSOR ALL|NOTIFY|";
     if (!is_listed(tag_of(a), harmless)) count_command();
+    if (is_listed(tag_of(a), "|NOTIFY|")) note_notification();
     return uncounted_utility(a, b, c, d, e, f, g, h);
 }
 

@@ -18,8 +18,17 @@ static int put_or_hold(char kind, const char *body, size_t size) {
     return 0;
 }
 
+/* The server allows NOTIFY in a read-only transaction. Here it is a write, since only a vote can keep or undo it. */
+static void note_notification(void) {
+    if (is_restricted()) refuse_write("NOTIFY");
+    process_page->has_notified = true;
+}
+
+static long noted_pg_notify(void *call) { return note_notification(), SERVER(long (*)(void *), "pg_notify")(call); }
+
 /* A backend calls this once, before its first statement. */
 static void hold_notifications(void) {
+    replace_builtin(PG_NOTIFY_OID, noted_pg_notify);
     static struct output_methods methods;
     struct output_methods **installed = EXPORTED("PqCommMethods");
     if (!open_generation() || !(listener.daemon = process_page->daemon)) return;

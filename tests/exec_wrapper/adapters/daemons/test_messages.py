@@ -1,6 +1,7 @@
 """Messages between a server, a daemon, commands and jobs. Source: docs/internals/rules/daemons.md, Z10."""
 
 import sys
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -96,3 +97,18 @@ def test_the_daemon_of_a_replaceable_server_gets_the_messages_in_applied_updates
     cell.active.append(passive)
     cell.wait(2)
     assert (cell.rows("server"), cell.void_count) == (["applied!"], 0)
+
+
+def test_a_daemon_that_has_crashed_or_was_removed_is_no_receiver(cell: DaemonCell) -> None:
+    begin(cell, "redis", is_kept=False)
+    publish = "db().publish('resp2daemon', 'text')"
+    assert cell.ask(publish) == 1
+    old, describe = cell.active[0], cell.start
+    cell.start = lambda description: describe(replace(description, daemons=[]))
+    new = cell.fresh()
+    new.set_state(old.cursor() - 1, 1, iter(old.state()))
+    cell.lies_in = lambda payload, update: b'"work"' in payload and b"void" not in payload
+    pass_time(cell, 3)
+    assert cell.ask(publish) == 0
+    cell.active = [new]
+    assert cell.ask(publish) == 0

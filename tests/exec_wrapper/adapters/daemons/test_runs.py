@@ -489,17 +489,21 @@ def test_a_daemon_gets_only_the_notifications_of_kept_requests(cell: DaemonCell)
     cell.wait(3)
     cell.ask(notify("first"))
     assert m.read_status(cell.decide(request(f"{notify('parked')}, call({LOOKUP!r})"))[1]).state == m.PARKED
-    cell.ask(notify("second"))
+    cell.ask(f"{notify('second')}, push('ticks', 'kept')")
     cell.decide(request(f"{notify('crashed')}, os._exit(1)"))
     cell.lies_in = lambda payload, update: b"void" in payload
     cell.decide(request(f"{notify('void')}, push('jobs', '')"))
+    cell.decide(request(notify("void")))
+    cell.decide(request("query(\"NOTIFY orders, 'void'\")"))
     cell.lies_in = lambda payload, update: False
     cell.ask("[query('SELECT pg_notify(?, ?)', 'orders', '%7000d' % number) for number in range(100)] and 0")
     # The gateway makes the lookup, and the request is then executed again.
     done = cell.wait_for(103, 20)
     assert [text for text in done if text != "parked"] == ["first", "second", *map(str, range(100))]
     assert done.count("parked") <= 1
-    assert (cell.rows("lives"), cell.void_count) == (["start"], 1)
+    assert (cell.rows("lives"), cell.void_count) == (["start"], 3)
+    assert cell.rows("ticks") == ["kept"]
+    assert b"kept" in b"".join(one.update for one in cell.updates)
 
 
 def test_the_first_thread_gets_the_stop_signal_although_others_have_their_turns(cell: DaemonCell) -> None:

@@ -209,6 +209,12 @@ def test_a_swallowed_write_to_a_database_is_prevented_and_declined(database: Sit
         database.assert_is_prevented(f"sql(*{statements!r})")
 
 
+def test_a_read_sends_no_notification(database: Site) -> None:
+    for statement in ("NOTIFY orders", "SELECT pg_notify('orders', '')") * (database.adapter.service == "postgresql"):
+        assert database.read_in_every_lane(f"sql({statement!r})") == [None] * LANES
+        assert body(database.execute(f"sql({statement!r}) and None").reply) == "None"
+
+
 def test_a_kept_connection_alternates_between_reads_and_writes(database: Site) -> None:
     on_kept = "sql({!r}, connection=kept.get('c') or kept.setdefault('c', connect()))".format
     for value in (7, 8):

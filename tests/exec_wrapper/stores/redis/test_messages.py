@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.stores.redis import channels
 from exec_wrapper.stores.redis.protocol import Connection, encode
 from exec_wrapper.stores.redis.server import PORT
 from exec_wrapper.stores.store import Change
@@ -25,7 +26,7 @@ COMMAND = 0
 """In place of a daemon's number."""
 LISTENING = """SUBSCRIBE $C; SUBSCRIBE $C $C; PSUBSCRIBE $P; PSUBSCRIBE $P $P; SSUBSCRIBE $C
 UNSUBSCRIBE $C $C; UNSUBSCRIBE; PUNSUBSCRIBE $P; PUNSUBSCRIBE; SUNSUBSCRIBE $C; SUNSUBSCRIBE
-PING; PING $V; GET a; PUBLISH $C $V; SUBSCRIBE; close"""
+PING; PING $V; GET a; PUBLISH $C $V; SUBSCRIBE; RESET; close"""
 SENDING = """PUBLISH $C $V; PUBLISH $C $V; SPUBLISH $C $V; PUBLISH $C; PUBSUB NUMSUB $C $C; PUBSUB NUMPAT; FLUSHALL
 PUBSUB CHANNELS; PUBSUB CHANNELS $P; PUBSUB SHARDNUMSUB $C; SELECT 3, PUBLISH $C $V; PUBLISH $C same, PUBLISH $C same
 MULTI, PUBLISH $C $V, INCR n, PUBLISH $C $V, EXEC; MULTI, PUBLISH $C $V, DISCARD
@@ -34,6 +35,8 @@ EVAL return(redis.call('pubsub','numsub',ARGV[1])) 0 $C"""
 BLOCKING = """BLPOP $L 0; BRPOP $L $L 0; BLMOVE $L l2 LEFT RIGHT 0; BRPOPLPUSH l0 l1 0; BLMPOP 0 2 $L $L LEFT COUNT 2
 BZPOPMIN z 0; BZPOPMAX z 0; BZMPOP 0 1 z MIN; XREAD BLOCK 0 STREAMS x $; XREAD COUNT 1 BLOCK 0 STREAMS x y $ $"""
 FILLING = "RPUSH $L $V; LPUSH $L $V; RPUSH $L $V; ZADD z $N $V $N $V; XADD x $N a $V; XADD y $N a $V; LLEN $L"
+OVERTAKING = """RPUSH $L $V, LPOP $L; RPUSH l0 $V, DEL l0 l1 l2; ZADD z $N $V, ZCARD z; XADD x $N a $V, XTRIM x MAXLEN 0
+MULTI, RPUSH l0 $V, LPOP l0, EXEC; EVAL redis.call('rpush','l1',ARGV[1]) 0 $V, LLEN l1"""
 
 
 class Script:
@@ -207,7 +210,7 @@ def test_blocked_clients_are_served_as_by_a_plain_server(one: Instance, plain: C
             number = script.source.randrange(24)
             fills = number in blocked or number > 11
             name = (script.source.choice([COMMAND, 1]), 12) if fills else (1, number)
-            lines = script.draw(FILLING if fills else BLOCKING)
+            lines = script.draw(";".join([FILLING, OVERTAKING][: 1 + name[0]]) if fills else BLOCKING)
             blocked.add(name[1])
             plain.send(name, lines)
             with running(one, name[0]):
@@ -229,6 +232,46 @@ def test_a_new_life_has_no_subscriptions(one: Instance) -> None:
     assert (one.store.capture().update, one.run("PUBSUB NUMSUB a")) == (b"", [b"a", 1])
     one.store.begin_life(1)
     assert (one.run("PUBLISH a b"), one.content()) == (0, [])
+
+
+def test_only_living_daemons_keep_their_subscriptions(one: Instance) -> None:
+    with clients_of(one) as clients:
+        for daemon in (1, 2):
+            with running(one, daemon):
+                clients.send((daemon, 0), ["SUBSCRIBE a"])
+        one.store.capture()
+        one.store.retain([2])
+        undo = one.store.capture().undo
+        assert one.run("PUBSUB NUMSUB a") == [b"a", 1]
+        one.store.apply(undo)
+        assert one.run("PUBSUB NUMSUB a") == [b"a", 2]
+
+
+def test_only_an_overflow_that_is_kept_costs_a_subscriber_its_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channels, "UNREAD_BYTES_MAX", 1000)
+    for kept_count, expected in ((1, (1, False)), (9, (0, True))):
+        subscriber = channels.Subscriber(1, -1)
+        for number in range(1, 20):
+            subscriber.add(number, channels._Message(channels.Topic(b"a", channels.CHANNEL), b"a", b"text"))
+        subscriber.drop_after(kept_count)
+        assert (subscriber.take(2, 1 << 20).count(b"text"), subscriber.has_overflowed) == expected
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [(0, ["XREAD STREAMS block 0"])],
+        [(0, ["BLPOP a 0"]), (1, ["SET a text"]), (1, ["DEL a", "RPUSH a b"])],
+        [(0, ["BLPOP a 0"]), (1, ["RPUSH a b", "BLPOP a 0"]), (2, ["RPUSH a c"])],
+        [(0, ["BLPOP a 0"]), (0, ["close"]), (1, ["RPUSH a b", "LPOP a"])],
+        [(0, ["SELECT 2", "SET a b", "MULTI", "RESET", "GET a"])],
+    ],
+)
+def test_special_cases_are_answered_as_by_a_plain_server(one: Instance, plain: Clients, steps) -> None:
+    with clients_of(one) as clients, running(one, 1):
+        for number, lines in steps:
+            clients.send((1, number), lines), plain.send((1, number), lines)
+            assert clients.received(1) == plain.received(1), lines
 
 
 def test_a_dump_has_no_subscriptions(one: Instance, tmp_path: Path) -> None:
