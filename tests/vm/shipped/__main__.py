@@ -20,6 +20,7 @@ from images.overlay import PROJECT_ROOT
 from replica_manager.deploy.machine.cell import config_text, spare_command
 from replica_manager.deploy.machine.loopback_ports import free_port
 from tests.containers.local_images import registry, write_image
+from tests.streams.cell import Proxy
 from tests.vm.kept_applications import LIAR, report
 from tests.vm.probe_cell import ProbeCell
 from tests.vm.shipped import Application, User
@@ -107,15 +108,17 @@ class Way:
         document["cell"] |= {"name": cell_name(), "state_dir": "state"}
         document["hypervisor"] |= {"driver": "lxc", "cpu_weight_background": 1.0}
         document["timeouts"] |= {"stall_start_ms": STALL_START_MS}
-        document["gateway"]["address"] = address = f"127.0.0.1:{free_port()}"
+        document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         document["drills"] = {"enabled": True}
         file.write_text(config_text(document))
-        cell = ProbeCell(file)
+        cell, proxy = ProbeCell(file), None
         try:
             with timed("start of the cell"):
                 cell.up()
-            user = self._visit(address)
-            user.watch_live()
+            proxy = Proxy(file, "http")  # Its deadline outlasts four starts on one machine.
+            user = self._visit(f"127.0.0.1:{proxy.port}")
+            with timed("live functions"):
+                user.watch_live()
             for words in (("drill", "lie", LIAR), ("recover",)):
                 with timed(" ".join(words)), ThreadPoolExecutor() as pool:
                     command = pool.submit(cell.spare, *words, "--yes")
@@ -128,6 +131,8 @@ class Way:
                 user.check()
             require_equal_states(cell)
         finally:
+            if proxy:
+                proxy.kill()
             is_good = report(cell)
             shutil.rmtree(self._work / "logs", ignore_errors=True)
             shutil.copytree(cell.paths.log_directory, self._work / "logs")
