@@ -74,6 +74,8 @@ class StreamVisits:
         """The one that is under way, or that must be repeated."""
         self._is_waiting = self._is_wanted = self._renews = self._has_stopped = False
         self._receipt = ""
+        self._silent_s = 0
+        """For about how long it has had streams and no reply from the cell."""
         self._visited = -1
         """The position of the last visit."""
         self._rung: set[int] = set()
@@ -102,6 +104,7 @@ class StreamVisits:
         """The reply to the request says that it has become a stream."""
         stream = self._streams[name]
         stream.token, stream.opened_after = token, self._sent_count
+        self._silent_s = 0
         self._token_counts[token] = self._token_counts.get(token, 0) + 1
         if not (stream.early or self._is_waiting):  # Its ring is late, or a restore has set the positions back.
             self._want_visit()
@@ -167,6 +170,7 @@ class StreamVisits:
     def _renew(self) -> None:
         self._renews = False
         if self._token_counts:
+            self._silent_s += streams.RENEWAL_S
             self._want_visit()
             self._renew_later()
 
@@ -210,7 +214,7 @@ class StreamVisits:
         """Send the visit under this id."""
         assert self._visit is not None
         if client is None:
-            self._go_on(RETRY_S)
+            self._repeat()
             return
         self._number = self._number + 1 if client == self._client else 1
         self._client = client
@@ -225,9 +229,15 @@ class StreamVisits:
             self._on_visited(visited)
             self._go_on(RETRY_S if self._visit else 0)
         elif outcome in _NOT_EXECUTED:
-            self._go_on(RETRY_S)
+            self._repeat()
         else:
             self._go_on(LATER_RETRY_S if self._visit and self._visit.starts_over else RETRY_S)
+            self._start_over()
+
+    def _repeat(self) -> None:
+        """The visit was not executed. No client waits for a cell that has been away for longer than a lease (H5)."""
+        self._go_on(RETRY_S)
+        if self._silent_s > streams.LEASE_S:
             self._start_over()
 
     def _go_on(self, delay_s: float) -> None:
@@ -241,7 +251,7 @@ class StreamVisits:
         assert self._visit is not None
         is_repeated = bool(self._visit.events) and not visited.has_taken_input
         self._visit = self._visit._replace(receipt=visited.receipt) if is_repeated else None
-        self._visited, self._receipt = visited.sequence, visited.receipt
+        self._visited, self._receipt, self._silent_s = visited.sequence, visited.receipt, 0
         self._rung = {sequence for sequence in self._rung if sequence >= visited.sequence}
         self._is_wanted |= visited.has_more
         for event in streams.events_in(visited.events):
@@ -253,7 +263,7 @@ class StreamVisits:
         self._visit = Visit(self.listener, starts_over=True) if self.is_offered or self._streams else None
         self._cut(lambda _: True)
         self._inputs.clear()
-        self._held_bytes = 0
+        self._held_bytes = self._silent_s = 0
         self._ends.clear()
 
     def _cut(self, is_dead: Callable[[_Stream], bool]) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import random
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 from websockets.frames import Close, CloseCode, Frame, Opcode
@@ -177,3 +178,18 @@ def test_a_closing_frame_is_sent_only_between_frames_and_never_twice(seed: int) 
             assert reply.farewell() == (FAREWELL if end == len(part) else b"")
     reply.feed(FAREWELL)
     assert reply.farewell() == b""
+
+
+@pytest.mark.parametrize("has_id", [True, False])
+def test_the_streams_are_closed_once_the_cell_has_been_away_for_a_lease(has_id: bool) -> None:
+    timers, port, client = [], Mock(), Mock()
+    visits = StreamVisits(port, REQUEST_BYTES_MAX, lambda _, action: timers.append(action))
+    port.open_client.side_effect = lambda *_: visits.client_opened(0, b"id" if has_id else None)
+    port.submit.side_effect = lambda _, sent: visits.replied(sent.client, sent.number, Outcome.UNAVAILABLE, b"")
+    visits.on_news(True, "")
+    visits.opened(visits.begin(client, GET)[0], "token")
+    for elapsed_s in range(0, 2 * streams.LEASE_S, streams.RENEWAL_S):
+        assert elapsed_s > streams.LEASE_S or not client.on_end.called
+        for _ in range(len(timers)):
+            timers.pop(0)()
+    client.on_end.assert_called_once_with(is_complete=False)

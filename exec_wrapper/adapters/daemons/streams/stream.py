@@ -51,11 +51,11 @@ class Stream:
         connection = self.connection
         if self._last_kind is not None:
             return
-        is_whole = connection.is_over or connection.body.pieces is None
+        is_whole = connection.body.pieces is None or (connection.is_over and not connection.has_switched)
         if not self._has_head and connection.is_broken and connection.is_shut:
             self.discard()  # The server has taken its client for gone, which is no error.
             return
-        if not self._has_head and is_whole and not connection.has_switched:
+        if not self._has_head and is_whole:
             self._output += http.canonical_reply(connection.reply(), connection.method, now_us, self._bytes_max)
             connection.body, self._last_kind = Body(0), END
             return

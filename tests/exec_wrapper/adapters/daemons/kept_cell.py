@@ -46,8 +46,8 @@ def through_gateway(cell: DaemonCell, *expressions: str) -> list:
 
 STREAM_SITE = r"""
 peers, gone, bell = [], [], threading.Event()
-def stay(self, head, on_input=lambda data: say(data)):
-    self.wfile.write(head + b'\r\n\r\n')
+def stay(self, head, on_input=lambda data: say(data), greeting=b''):
+    self.wfile.write(head + b'\r\n\r\n' + greeting)
     peers.append(self.wfile)
     while data := self.rfile.read1():
         on_input(data)

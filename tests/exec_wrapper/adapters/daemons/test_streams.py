@@ -154,3 +154,11 @@ def test_a_server_with_one_worker_gets_no_stream(cell: DaemonCell) -> None:
     listener = Listener(cell)
     assert b"endless-reply" in listener.ask("events(self)")[1]
     assert body(listener.ask("time.sleep(0.05) or gone")[1]) == "[1]"
+
+
+def test_a_websocket_whose_first_output_is_too_large_is_refused(cell: DaemonCell, listener: Listener) -> None:
+    for replica in cell.active:
+        replica.limit_results(100_000)
+    socket = listener.open("ws(self, greeting=bytes(200_000))")
+    listener.visit()
+    assert (listener.output[socket][:12], listener.ends) == (b"HTTP/1.1 502", {socket: END})
