@@ -31,7 +31,7 @@ def test_each_side_gets_a_prefix_and_an_open_stream_lacks_nothing(seeds: range) 
         (StreamVisits, "_start_over", lambda self: setattr(self, "_visit", None)),
         (StreamVisits, "_report_end", lambda self, name, kind: None),
         (StreamVisits, "_cut", lambda self, is_dead: None),
-        (Leases, "is_behind", lambda self, listener, receipt: False),
+        (Leases, "contradicts", lambda self, listener, receipt: False),
         (Leases, "end", lambda self, listener: None),
     ],
 )

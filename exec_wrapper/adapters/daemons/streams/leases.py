@@ -65,12 +65,14 @@ class Leases:
     def receipt(self, listener: str) -> str:
         """Return what the listener shows at its next visit."""
         lease = self.by_listener.get(listener)
-        return f"{lease.origin}.{lease.take_count}" if lease else ""
+        return f"{lease.origin}.{lease.take_count}" if lease else ".0"
 
-    def is_behind(self, listener: str, receipt: str) -> bool:
-        """Return whether the listener has taken output that the lease does not know of, as after a restore."""
+    def contradicts(self, listener: str, receipt: str) -> bool:
+        """Return whether the listener has got more or less than the lease has handed out, as after a restore."""
         lease, (origin, _, count) = self.by_listener.get(listener), receipt.partition(".")
-        return lease is not None and origin == lease.origin and count.isdecimal() and int(count) > lease.take_count
+        if lease is None or not receipt:
+            return False
+        return str(lease.take_count) != (count if origin == lease.origin else "0")
 
     def has_room(self, listener: str) -> bool:
         """Return whether `grant` may be called."""

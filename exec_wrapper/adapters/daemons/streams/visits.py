@@ -16,7 +16,7 @@ def batch_bytes(result_bytes_max: int) -> int:
 
 def begin(visit: Visit, leases: Leases) -> None:
     """Change the lease of a listener that has come."""
-    if visit.starts_over or leases.is_behind(visit.listener, visit.receipt):
+    if visit.starts_over or leases.contradicts(visit.listener, visit.receipt):
         leases.end(visit.listener)
     leases.renew(visit.listener)
 

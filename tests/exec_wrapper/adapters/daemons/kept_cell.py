@@ -65,7 +65,7 @@ UPGRADE = b"Upgrade: websocket\r\nHost:"
 class Listener:
     def __init__(self, cell: DaemonCell, name: str = "a") -> None:
         self._cell, self.name, self._count = cell, name * 16, 0
-        self.output, self.ends = defaultdict(bytes), {}
+        self.output, self.ends, self.receipt = defaultdict(bytes), {}, ""
 
     def ask(self, expression: str) -> tuple[str, bytes]:
         self._count += 1
@@ -86,8 +86,9 @@ class Listener:
         return name
 
     def visit(self, *events: Event, starts_over: bool = False) -> streams.Visited:
-        visit = Visit(self.name, b"".join(one.encode() for one in events), starts_over)
+        visit = Visit(self.name, b"".join(one.encode() for one in events), starts_over, self.receipt)
         visited = streams.decode_visited(reply_to(self._cell, visit.encode()))
+        self.receipt = visited.receipt
         for kind, name, data in streams.events_in(visited.events):
             assert name not in self.ends
             self.output[name] += data

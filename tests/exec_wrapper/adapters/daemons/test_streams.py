@@ -119,6 +119,14 @@ def test_the_end_of_a_lease_closes_its_streams(cell: DaemonCell, listener: Liste
     assert ask(cell, "len(peers), gone") == (1, [1])
 
 
+def test_a_listener_that_has_missed_output_gets_none_that_follows(cell: DaemonCell, listener: Listener) -> None:
+    socket = listener.open("ws(self)")
+    listener.visit()
+    listener.receipt = ".0"
+    ask(cell, "say(b'next')")
+    assert (listener.visit().token, listener.body(socket)) == ("", b"")
+
+
 def test_a_restart_delivers_the_last_output_and_closes_the_streams(cell: DaemonCell, listener: Listener) -> None:
     socket, events = listener.open("ws(self)"), listener.open("events(self)")
     soon, never = listener.open("time.sleep(2) or say(b'last')"), listener.open("bell.wait()")
