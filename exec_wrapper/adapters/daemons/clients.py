@@ -1,6 +1,7 @@
 """Passes a request to a kept server, and decides whether its client waits in this run or gets a stream (H3)."""
 
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from exec_wrapper.adapters.daemons.connection import ClientConnection
@@ -115,14 +116,13 @@ class Clients:
 
     def stop_server(self, steps: Steps, ending: Ending) -> Ending:
         """Let its next timers fire, close the streams, for which it might wait, and send its stop signal (H6)."""
-        ending = self.settle(steps, steps.drain(ending))
+        ending = steps.drain(ending, partial(self.settle, steps), self.streams.owes_reply)
         self.streams.hang_up()
         return steps.stop(ending)
 
 
 def _must_leave(connection: ClientConnection, server: KeptDaemon, is_slow: bool) -> bool:
     """Whether the connection of an idle server becomes a stream. A request that has made a call waits for it (J7)."""
-    is_endless = connection.has_switched or connection.is_event_stream
     has_new_call = len(server.calls) > server.has_parked_call
     waits_long = (is_slow or server.has_parked_call) and not has_new_call
-    return (is_endless or waits_long) and not server.has_exited and server.may_pause()
+    return (connection.is_endless or waits_long) and not server.has_exited and server.may_pause()

@@ -135,6 +135,10 @@ class ClientConnection:
         return b"text/event-stream" in (http.header_value(head.header_lines, b"content-type") or b"").lower()
 
     @property
+    def is_endless(self) -> bool:
+        return self.has_switched or self.is_event_stream
+
+    @property
     def can_be_split(self) -> bool:
         """Whether the client can get a part of the reply."""
         return self.reader.head is not None and not has_framing(self.reader.head, self._description.framings)

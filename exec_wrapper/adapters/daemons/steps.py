@@ -9,6 +9,8 @@ from exec_wrapper.adapters.errors import RequestTimeout
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 
 _DRAIN_US, _DRAIN_STEP_US = 5_000_000, 250_000
+_REPLY_DRAIN_US = 10_000_000
+"""The usual grace period. A long poll may use it up, so it comes before the stop signal."""
 _LEAP_US_MAX = 5_000_000
 _APPROACH_US_MAX = 3_600_000_000
 """A longer leap is made at once, since its steps would take longer than a run may."""
@@ -124,12 +126,17 @@ class Steps:
         """Let the server see that a connection is closed, and end any transaction."""
         return self._run(0, self._server.time_us)
 
-    def drain(self, ending: Ending) -> Ending:
-        """Let its next timers fire, since many servers save from those and not at a signal (J3)."""
-        end_us = self._server.time_us + _DRAIN_US
-        self._server.drop_parked_call()
-        while not ending.has_exited and self._server.time_us + ending.due_us < end_us:
-            self._server.refuse_calls("the server was stopping")
+    def drain(self, ending: Ending, settle: Callable[[Ending], Ending], owes_reply: Callable[[], bool]) -> Ending:
+        """Let its next timers fire, since many servers save from those and not at a signal (J3).
+
+        `settle` follows each of them. It goes on for longer while a client waits for its reply (H6).
+        """
+        server, began_us = self._server, self._server.time_us
+        server.drop_parked_call()
+        while not (ending := settle(ending)).has_exited:
+            if server.time_us + ending.due_us - began_us >= (_REPLY_DRAIN_US if owes_reply() else _DRAIN_US):
+                break
+            server.refuse_calls("the server was stopping")
             ending = self.pause(max(ending.due_us, _DRAIN_STEP_US))
         return ending
 

@@ -76,6 +76,10 @@ class StreamTable:
             for stream in [one for one in self._streams.values() if one.tag.listener == listener]:
                 self._remove(stream)
 
+    def owes_reply(self) -> bool:
+        """Return whether a client waits for a reply that should have an end."""
+        return not all(stream.connection.is_endless for stream in self._open.values())
+
     def hang_up(self) -> None:
         """Close all connections. The clients get as much of the output as the next `hand_over` records (H6)."""
         for stream in _in_order(self._open.values()):

@@ -129,7 +129,7 @@ def test_a_listener_that_has_missed_output_gets_none_that_follows(cell: DaemonCe
 
 def test_a_restart_delivers_the_last_output_and_closes_the_streams(cell: DaemonCell, listener: Listener) -> None:
     socket, events = listener.open("ws(self)"), listener.open("events(self)")
-    soon, never = listener.open("time.sleep(2) or say(b'last')"), listener.open("bell.wait()")
+    soon, never = listener.open("time.sleep(6) or say(b'last')"), listener.open("bell.wait()")
     source = listener.ask_for_events()
     assert order(cell, RESTART) == 200
     assert listener.visit().token == ""
