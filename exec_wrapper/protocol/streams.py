@@ -56,6 +56,11 @@ def opened_reply(token: str) -> HttpReply:
     return HttpReply(200, b"OK", [b"%b: %b" % (HEADER, token.encode())], [])
 
 
+def is_opened(reply: HttpReply) -> bool:
+    """Return whether it is an `opened_reply`."""
+    return any(line.startswith(HEADER + b":") for line in reply.header_lines)
+
+
 def token_in(reply: bytes) -> str:
     """Return the token of an `opened_reply` in canonical form, and nothing for any other reply."""
     found = _OPENED.match(reply)

@@ -208,7 +208,7 @@ class Simulation:
             pass
         for link in self.links:
             link.read()
-        self._table.hand_over(leases, 0, BATCH_BYTES)
+        self._table.hand_over(leases, 0, BATCH_BYTES, lambda *_: None)
 
     def open_client(self, sink: StreamVisits, token: int) -> None:
         client = None if self._is_faulty(0.1) else ClientId(self._chance.randbytes(8))

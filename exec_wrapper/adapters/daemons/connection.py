@@ -35,6 +35,7 @@ class ClientConnection:
         if self.socket.family != socket.AF_UNIX:  # As in the supervisor's `stop_pacing`.
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
         self.method, self.takes_chunks = request.method, request.lines[0].endswith(b"1.1")
+        self.request_line = request.lines[0]
         self.reconnects = request.method == b"GET" and request.wants_events
         """Whether the client takes the end of its reply for an interruption, as an EventSource does."""
         self.reader, self.body = ReplyReader(request.method, may_switch), Body(body_bytes_max)

@@ -21,6 +21,7 @@ from exec_wrapper.adapters.daemons.server_start import ServerStart
 from exec_wrapper.adapters.daemons.steps import STRETCH_US, Steps, Suspended
 from exec_wrapper.adapters.daemons.streams import visits
 from exec_wrapper.adapters.daemons.streams.leases import Leases
+from exec_wrapper.adapters.daemons.streams.stream import OnReply
 from exec_wrapper.adapters.errors import RequestFailed
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.upkeep import Upkeep
@@ -57,7 +58,8 @@ _LOST = "too few replicas had its memory, as after a power cut or a request on w
 class KeptServer:
     """The server of one replica. All its attributes are equal on the replicas that have the same history."""
 
-    def __init__(self, upkeep: Upkeep, keeper: Keeper, daemons: Daemons) -> None:
+    def __init__(self, upkeep: Upkeep, keeper: Keeper, daemons: Daemons, on_reply: OnReply) -> None:
+        self._on_reply = on_reply
         self._upkeep, self._keeper, self._ledger, self._daemons = upkeep, keeper, keeper.ledger, daemons
         self._start = ServerStart(upkeep)
         self._due_us = 0
@@ -244,7 +246,7 @@ class KeptServer:
             table.cut_all()
         if ending.has_exited:
             table.hang_up()
-        table.hand_over(run.leases, context.timestamp_us, batch_bytes)
+        table.hand_over(run.leases, context.timestamp_us, batch_bytes, self._on_reply)
         if isinstance(wish, http.HttpRequest) and table and (tag := tag_in(wish.lines)):
             self._bell.note_client(tag.listener, context.timestamp_us)
         if not isinstance(wish, Visit):

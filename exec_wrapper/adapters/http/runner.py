@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import cast
 
-from exec_wrapper.adapters.daemons import lost_writes
+from exec_wrapper.adapters.daemons import clients, lost_writes
 from exec_wrapper.adapters.daemons.rules import Step
 from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
 from exec_wrapper.adapters.daemons.server import ANSWER, PRECEDE, KeptServer, Wish
@@ -46,7 +46,7 @@ from exec_wrapper.protocol.operator_requests import (
     OperatorRequest,
     decode_operator_request,
 )
-from exec_wrapper.protocol.streams import decode_visit
+from exec_wrapper.protocol.streams import decode_visit, is_opened
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_LOST,
@@ -84,6 +84,8 @@ _FAILURES = (
     http.ENDLESS_REPLY,
     http.UNREPLICATED,
     lost_writes.UNREPLICATED,
+    clients.NOT_ADMITTED,
+    clients.NOT_CONTINUED,
 )
 
 
@@ -130,7 +132,8 @@ class Runner:
         self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, notify)
         self._ledger = self._keeper.ledger
         self._daemons = upkeep.memory = Daemons(upkeep, self._keeper)
-        self._server = KeptServer(upkeep, self._keeper, self._daemons) if description.keeps_server else None
+        is_kept = description.keeps_server
+        self._server = KeptServer(upkeep, self._keeper, self._daemons, self.failures.count) if is_kept else None
         self._repeats_notices = True
 
     def close(self) -> None:
@@ -323,7 +326,7 @@ class Runner:
         else:
             run = partial(server.run, wish, execution, self.result_bytes_max)
             reply, update = self._attempt(execution, run, fail=fail)
-        if isinstance(wish, http.HttpRequest) and not self._ledger.is_held:
+        if isinstance(wish, http.HttpRequest) and not (self._ledger.is_held or is_opened(reply)):
             self.failures.count(execution.request.payload, reply)
         server.ring(context)
         return reply, update

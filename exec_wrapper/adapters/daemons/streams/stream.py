@@ -1,9 +1,14 @@
 """Turns what a kept server sends on one connection into the events for its listener."""
 
+from collections.abc import Callable
+
 from exec_wrapper.adapters.daemons.connection import ClientConnection
 from exec_wrapper.adapters.http.reply_reader import Body
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.streams import CUT, DATA, END, Event, Tag
+
+OnReply = Callable[[bytes, http.HttpReply], None]
+"""Takes the request line of a stream, and its reply once that begins."""
 
 
 class Stream:
@@ -46,7 +51,7 @@ class Stream:
         self.connection.body = Body(0)
         self._last_kind = CUT
 
-    def frame(self, now_us: int, is_closed: bool) -> None:
+    def frame(self, now_us: int, is_closed: bool, on_reply: OnReply) -> None:
         """Turn what the server has sent into output. `is_closed` says that nothing will follow."""
         connection = self.connection
         if self._last_kind is not None:
@@ -56,11 +61,13 @@ class Stream:
             self.discard()  # The server has taken its client for gone, which is no error.
             return
         if not self._has_head and is_whole:
-            self._output += http.canonical_reply(connection.reply(), connection.method, now_us, self._bytes_max)
+            on_reply(connection.request_line, reply := connection.reply())
+            self._output += http.canonical_reply(reply, connection.method, now_us, self._bytes_max)
             connection.body, self._last_kind = Body(0), END
             return
         if not self._has_head and connection.can_be_split:
-            self._begin(now_us)
+            on_reply(connection.request_line, reply := connection.reply())
+            self._begin(reply, now_us)
         if self._has_head:
             self._add(b"".join(connection.body.pieces or ()))
             connection.body = Body(self._bytes_max)
@@ -70,7 +77,7 @@ class Stream:
         elif is_closed:
             self._last_kind = CUT
 
-    def _begin(self, now_us: int) -> None:
+    def _begin(self, reply: http.HttpReply, now_us: int) -> None:
         connection = self.connection
         if connection.has_switched:
             framing = b"Connection: Upgrade"
@@ -80,7 +87,7 @@ class Stream:
             framing, self._is_chunked = b"Transfer-Encoding: chunked", True
         else:
             framing = b"Connection: close"
-        self._output += http.canonical_head(connection.reply(), now_us, [framing])
+        self._output += http.canonical_head(reply, now_us, [framing])
         self._has_head = True
 
     def _add(self, data: bytes) -> None:

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from exec_wrapper.adapters.daemons.connection import ClientConnection
 from exec_wrapper.adapters.daemons.streams.leases import WAITING_BYTES_MAX, Leases
-from exec_wrapper.adapters.daemons.streams.stream import Stream
+from exec_wrapper.adapters.daemons.streams.stream import OnReply, Stream
 from exec_wrapper.protocol.streams import DATA, LEASE_S, SHUT, STREAMS_MAX, Tag, Visit, events_in
 
 HELD_BYTES_MAX = 128 << 20
@@ -182,10 +182,10 @@ class StreamTable:
         """Those for which it has events."""
         return {stream.tag.listener for stream in self._queue}
 
-    def hand_over(self, leases: Leases, now_us: int, bytes_max: int) -> None:
+    def hand_over(self, leases: Leases, now_us: int, bytes_max: int, on_reply: OnReply) -> None:
         """Add about `bytes_max` of events to the leases. The streams take turns, so that a long reply delays none."""
         for stream in _in_order(self._touched):
-            stream.frame(now_us, is_closed=stream.connection.socket.fileno() not in self._open)
+            stream.frame(now_us, stream.connection.socket.fileno() not in self._open, on_reply)
             if stream.has_output or stream.is_finished:
                 self._queue.setdefault(stream)
         self._touched.clear()

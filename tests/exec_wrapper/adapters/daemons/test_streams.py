@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from exec_wrapper.adapters.http.outage import ERRORS_MIN
 from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.operator_requests import RESET, RESTART, RUN
 from exec_wrapper.protocol.streams import CUT, DATA, END, SHUT, Event
+from exec_wrapper.protocol.wire import REQUESTS_FAILING
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
 from tests.exec_wrapper.adapters.daemons.kept_cell import STREAM_SITE, Listener, ask, begin, post
 from tests.exec_wrapper.adapters.outside.replicas import body
@@ -50,6 +52,16 @@ def test_a_reply_that_waits_delays_no_other(cell: DaemonCell, listener: Listener
     listener.visit()
     assert [listener.body(polling), listener.body(sleeping)] == [b"True", b"'late'"]
     assert listener.ends == {polling: END, sleeping: END}
+
+
+def test_late_errors_raise_the_alarm_and_a_late_success_ends_it(cell: DaemonCell, listener: Listener) -> None:
+    for status, count, texts in ((500, ERRORS_MIN, ["status 500"]), (200, 1, [""])):
+        for _ in range(count):
+            listener.open(f"time.sleep(1) or self.wfile.write(b'HTTP/1.1 {status} Late\\r\\n\\r\\n')")
+        assert REQUESTS_FAILING not in [one.kind for one in cell.active[0].take_notices()]
+        cell.now_us += 2_000_000
+        listener.visit()
+        assert [one.text for one in cell.active[0].take_notices() if one.kind == REQUESTS_FAILING] == texts
 
 
 def test_a_long_reply_takes_turns_with_other_streams(cell: DaemonCell, listener: Listener) -> None:
