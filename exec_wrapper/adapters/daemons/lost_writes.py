@@ -23,6 +23,8 @@ class LostWrites:
         self._files, self._notify, self._server = upkeep.service.unreplicated, upkeep.notices.append, server
         self.in_background = ""
         """Describes one that no client has caused. It may have been the save of an acknowledged write."""
+        self.has_any = False
+        """Whether there was one, with or without a client."""
         self.of_open_file = ""
         """Describes one whose file is removed but still open. Nothing would show further writes to it."""
 
@@ -39,6 +41,7 @@ class LostWrites:
 
     def _take(self) -> WorkerCrashed | None:
         error, removed = self._files.take_error()
+        self.has_any |= error is not None
         if isinstance(error, UnreplicatedWrite):
             self._notify(Notice(UNREPLICATED_FILE, error.path))
         if removed and any(path.endswith(tuple(removed)) for path in self._server.deleted_paths().values()):

@@ -242,7 +242,7 @@ class KeptServer:
     def _hand_over(self, wish: Wish, run: Run, ending: Ending, context: RequestContext) -> http.HttpReply | None:
         """Record the streams' output. Return the reply if the wish is a visit."""
         table, batch_bytes = self._clients.streams, visits.batch_bytes(run.result_bytes_max)
-        if self._lost.in_background:  # Any later message might acknowledge the write that was lost (H7).
+        if self._lost.has_any:  # Any later message might acknowledge the write that was lost (H7).
             table.cut_all()
         if ending.has_exited:
             table.hang_up()

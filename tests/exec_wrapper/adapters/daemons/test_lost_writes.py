@@ -86,3 +86,12 @@ def test_no_message_acknowledges_a_write_that_was_lost(cell: DaemonCell, outside
     listener.visit()
     listener.visit(Event(DATA, socket, b"save"))
     assert (listener.body(socket), listener.ends) == (b"", {socket: CUT, later: CUT})
+
+
+def test_no_waiting_client_learns_of_the_lost_write_of_another_request(cell: DaemonCell, outside: str) -> None:
+    begin(cell, codes=[STREAM_SITE])
+    listener = Listener(cell)
+    waiting = listener.open("bell.wait() and 'saved'")
+    assert b"unreplicated-write" in listener.ask(f"Path('{outside}', 'batch').write_text('a') and bell.set()")[1]
+    listener.visit()
+    assert (listener.output[waiting], listener.ends) == (b"", {waiting: CUT})
