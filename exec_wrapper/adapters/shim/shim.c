@@ -110,6 +110,7 @@
 #include "preload/generators.c"
 #include "preload/identity.c"
 #include "preload/status.c"
+#include "preload/arenas.c"
 #include "preload/writes.c"
 #include "preload/directories.c"
 #include "preload/syscall.c"

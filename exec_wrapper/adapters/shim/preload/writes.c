@@ -147,7 +147,7 @@ ALIAS(truncate64, truncate)
 void *mmap(void *at, size_t size, int protection, int flags, int fd, off_t offset) {
     bool is_shared = flags & MAP_SHARED && !(flags & MAP_ANONYMOUS) && is_application(), writes = protection & PROT_WRITE;
     if (is_shared && writes && refuses_change(fd, "", 0)) return errno = EACCES, MAP_FAILED;
-    long result = bare_call(SYS_mmap, (long)at, size, protection, flags, fd, offset);
+    long result = bare_call(SYS_mmap, place_for_mapping(at, size, protection, flags), size, protection, flags, fd, offset);
     if (result == -1 || !is_shared) return (void *)result;
     note_shared_range(result, size);
     if (writes) {

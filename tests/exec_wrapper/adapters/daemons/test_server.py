@@ -17,6 +17,7 @@ from exec_wrapper.protocol.operator_requests import (
 )
 from exec_wrapper.protocol.wire import DAEMON_LOST, WARM_UP_FAILED
 from exec_wrapper.service_adapter import SequencedUpdate
+from replica_manager.protocol.requests import Outcome
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, order, reply_to
 from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin, post, through_gateway
 from tests.exec_wrapper.adapters.outside.replicas import body
@@ -274,3 +275,9 @@ def test_the_draws_of_a_launcher_do_not_shift_those_of_the_server(cell: DaemonCe
     launcher = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import os; os.urandom(33)']); "
     begin(cell, codes=[cold + "import os; secret = os.urandom(33)" for cold in (launcher, "")])
     assert len(ask(cell, "secret")) == 33
+
+
+def test_python_orders_its_objects_alike_although_their_addresses_differ(cell: DaemonCell) -> None:
+    begin(cell, codes=["things = {object(): number for number in range(200_000)}"] * 2)
+    assert len(ask(cell, "[(things[one], id(one) % 2**32) for one in sorted(things, key=id)[::100]]")) == 2000
+    assert cell.decide(post("id(next(iter(things))), id(int)"))[0] is Outcome.VOID
