@@ -118,6 +118,7 @@ POSTGRESQL_DEFAULTS = {
     "min_wal_size": "2MB",
     "max_wal_size": "32MB",
     "max_logical_replication_workers": "0",
+    "max_worker_processes": "0",  # The shim's backend_ids.c needs that.
     "log_checkpoints": "off",
     "checkpoint_warning": "0",
     # Statements and their parameters may contain users' secrets.

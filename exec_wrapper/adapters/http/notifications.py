@@ -17,10 +17,10 @@ import time
 from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from exec_wrapper.adapters.errors import JobFailed, RequestFailed
+from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.supervisor import Supervisor
 
 HELD_BYTES_MAX = 32 << 20
@@ -42,7 +42,7 @@ class NotifyingStore(Protocol):
     kept_sessions: Collection[int]
 
     def idle_sessions(self) -> dict[int, bool]:
-        """Return the process id of each connection of the service, oldest first, and whether it is idle."""
+        """Return the id of each connection of the service, oldest first, and whether it is idle."""
 
 
 class _Held(NamedTuple):
@@ -57,8 +57,9 @@ class _Held(NamedTuple):
 class HeldNotifications:
     """The notifications that the daemons have not yet got, in the order of their arrival."""
 
-    def __init__(self, path: Path, stores: Collection[object], timeout_s: float) -> None:
-        """Create the file at `path`, if one of the stores is PostgreSQL."""
+    def __init__(self, shim: Shim, stores: Collection[object], timeout_s: float) -> None:
+        """Create the file, if one of the stores is PostgreSQL."""
+        path, self._process_of = shim.notifications_path, shim.backend_process
         self._store = next((store for store in stores if isinstance(store, NotifyingStore)), None)
         self._path, self._timeout_s = path, timeout_s
         self.watching: dict[int, Supervisor] = {}
@@ -110,7 +111,8 @@ class HeldNotifications:
         if daemon in self._overflowed:
             raise JobFailed(f"it has not taken {HELD_BYTES_MAX >> 20} MiB of notifications")
         descriptors = {one.backend: one.descriptor for one in self._held if one.daemon == daemon}
-        sessions, has_delivered = self._store.idle_sessions() if descriptors else {}, False
+        by_id, has_delivered = self._store.idle_sessions() if descriptors else {}, False
+        sessions = {self._process_of(connection_id): is_idle for connection_id, is_idle in by_id.items()}
         if closed := descriptors.keys() - sessions.keys():
             self._held = [one for one in self._held if one.backend not in closed]
         for backend, is_idle in sessions.items():  # epoll reports them in this order, and process ids may wrap around.
@@ -139,7 +141,7 @@ class HeldNotifications:
         """A commit wakes the backends that listen before it ends. So they are done once they wait again."""
         assert self._store is not None
         deadline_s = time.monotonic() + self._timeout_s
-        for backend in self._store.kept_sessions:
+        for backend in map(self._process_of, self._store.kept_sessions):
             while _is_working(backend) and time.monotonic() < deadline_s:
                 time.sleep(_PAUSE_S)
         self._read_file()

@@ -116,8 +116,8 @@ class Upkeep:
             if hasattr(other, "command_count"):  # Not every image can import that store's driver.
                 other.command_count = self.service.shim.command_count
         self.memory: Memory | None = None
-        path, timeout_s = self.service.shim.notifications_path, description.request_timeout_ms / 1000
-        self.notifications = HeldNotifications(path, self.state.stores.values(), timeout_s)
+        timeout_s = description.request_timeout_ms / 1000
+        self.notifications = HeldNotifications(self.service.shim, self.state.stores.values(), timeout_s)
         self.notices: deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self.strays = Strays(self.service.shim, self.notices.append)
         self.lane_count = min(configured_lanes(), LANES_MAX)

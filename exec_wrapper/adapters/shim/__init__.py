@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint16, c_uint32, c_uint64
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -197,6 +198,7 @@ class _Page(ctypes.Structure):
         ("command_count", c_uint64),
         ("write_count", c_uint64),
         ("writes", c_uint8 * (_LOGGED_WRITE.size * LOGGED_WRITES_MAX)),
+        ("backends", c_int32 * 2 * 1024),
         ("console_device", c_uint64),
         ("console_inode", c_uint64),
         ("excluded_paths", c_uint8 * 1536),
@@ -441,6 +443,11 @@ class Shim:
         self._page.parked[: 3 * len(programs)] = [number for program in programs for number in program]
 
     # ── files outside the stores; see agreed/unreplicated.c ──
+
+    def backend_process(self, connection_id: int) -> int:
+        """Return the process of a connection to PostgreSQL; see preload/backend_ids.c."""
+        used = takewhile(lambda entry: entry[1], self._page.backends)
+        return next((process for agreed, process in used if agreed == connection_id), connection_id)
 
     def exclude_paths(self, patterns: Iterable[str]) -> None:
         """Let requests write to these paths outside the stores, and to the console."""

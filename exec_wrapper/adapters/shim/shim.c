@@ -77,6 +77,7 @@
 #include "preload/guards.c"
 #include "preload/lanes.c"
 #include "preload/database_port.c"
+#include "preload/backend_ids.c"
 #include "preload/sql.c"
 #include "preload/temporary.c"
 #include "preload/privacy.c"

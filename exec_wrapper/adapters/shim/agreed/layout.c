@@ -20,6 +20,7 @@
 #define TIMEOUT_COUNT 5
 #define FOREIGN_FILES_MAX 1024
 #define LOGGED_WRITES_MAX 2048
+#define BACKENDS_MAX 1024
 #define REDIS_PORT 6379
 
 enum access { READ_WRITE, READ_ONLY, NO_DATABASE };
@@ -85,6 +86,7 @@ struct shared_page {
     uint64_t command_count; /* see commands.c */
     uint64_t write_count; /* see `begin_write`; a write's number selects its entry */
     struct logged_write { uint64_t device, inode, start, end, check; } writes[LOGGED_WRITES_MAX];
+    struct backend { int32_t id, process; } backends[BACKENDS_MAX]; /* see backend_ids.c */
 
     /* See unreplicated.c. The lists are like `stores`. The adapter clears the fields from `guards_files` on. */
     uint64_t console_device, console_inode;

@@ -55,7 +55,8 @@ static void begin_accept(void) {
 }
 
 static int accepted(int fd) {
-    if (fd < 0 || is_database || is_daemon()) return fd;
+    if (is_database) return with_backend_id(fd);
+    if (fd < 0 || is_daemon()) return fd;
     join();
     if (page) __atomic_store_n(&page->idle_acceptor, 0, __ATOMIC_SEQ_CST);
     if (in_request() && !has_accepted()) {
@@ -77,16 +78,16 @@ static ssize_t received(int fd, ssize_t size) {
 }
 
 int accept(int fd, __SOCKADDR_ARG from, socklen_t *size) {
-    if (has_database_port(fd)) return accept_for_database(SOCKADDR(from), size, 0);
+    if (has_database_port(fd)) return with_backend_id(accept_for_database(SOCKADDR(from), size, 0));
     return begin_accept(), accepted(REAL(accept)(fd, from, size));
 }
 int accept4(int fd, __SOCKADDR_ARG from, socklen_t *size, int flags) {
-    if (has_database_port(fd)) return accept_for_database(SOCKADDR(from), size, flags);
+    if (has_database_port(fd)) return with_backend_id(accept_for_database(SOCKADDR(from), size, flags));
     return begin_accept(), accepted(REAL(accept4)(fd, from, size, flags));
 }
 ssize_t recv(int fd, void *data, size_t size, int flags) {
     ssize_t result = REAL(recv)(fd, data, size, flags);
-    rewrite_login(fd, data, result);
+    rewrite_login(fd, data, result), rewrite_cancel_request(data, result);
     return received(fd, result);
 }
 ssize_t recvmsg(int fd, struct msghdr *message, int flags) { return received(fd, REAL(recvmsg)(fd, message, flags)); }

@@ -96,6 +96,6 @@ def work():
     push("lives", "stop")
 
 
-vars(calling_site).update(db=db, push=push, rows=rows, query=query, create_tables=create_tables)
+vars(calling_site).update(connect=connect, db=db, push=push, rows=rows, query=query, create_tables=create_tables)
 if __name__ == "__main__":
     work()

@@ -123,3 +123,18 @@ def test_a_daemon_may_compute_for_longer_at_its_start_than_a_request(cell: Daemo
     begin(cell, command=["sh", "-c", start], count=1)
     pass_time(cell, 1)
     assert (cell.ask("remembered, (DATA / 'started').exists()"), crashes(cell)) == ((NOTE, True), [])
+
+
+@pytest.mark.long
+def test_the_id_of_a_connection_is_agreed_and_can_be_cancelled(cell: DaemonCell) -> None:
+    begin(cell, "postgresql")
+    cell.ask("remembered.update(other=connect())")
+    ((own,),), other = cell.ask("query('SELECT pg_backend_pid()'), remembered['other'].get_backend_pid()")
+    listed = "query('SELECT pid FROM pg_stat_activity WHERE usename = user AND pid IN (?, ?) ORDER BY 1', {}, {})"
+    assert cell.ask(listed.format(own, other)) == sorted([(own,), (other,)])
+    waiter = "lambda: remembered['other'].cursor().execute('SELECT pg_advisory_lock(1)')"
+    pool = "__import__('concurrent.futures').futures.ThreadPoolExecutor()"
+    cancel = f"(wait := {pool}.submit({waiter})), time.sleep(0.01), remembered['other'].cancel()"
+    assert cell.ask(f"(query('SELECT pg_advisory_lock(1)'), {cancel}) and wait.exception().pgcode") == 57014
+    assert cell.ask(f"query('SELECT pg_terminate_backend({other}, 60000)')") == [(True,)]
+    assert cell.ask(listed.format(own, other)) == [(own,)]
