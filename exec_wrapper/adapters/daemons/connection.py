@@ -107,6 +107,8 @@ class ClientConnection:
         has_read = False
         while not self.is_over and (data := self._read()) is not None:
             has_read = True
+            if self.is_broken:
+                break
             try:
                 self.body.add(self.reader.feed(data))
             except RequestFailed:
@@ -120,7 +122,10 @@ class ClientConnection:
             return self.socket.recv(READ_BYTES)
         except BlockingIOError:
             return None
-        except OSError:  # A server that closes with unread input causes a reset. The framing shows what is missing.
+        except OSError:
+            # A server that closes with unread input causes a reset, and TCP then drops its unsent output. Only the
+            # framing could show that nothing is missing. Source: RFC 9112, section 8.
+            self.is_broken = self.socket.family != socket.AF_UNIX and not self.has_switched
             return b""
 
     @property
