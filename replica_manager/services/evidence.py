@@ -86,7 +86,7 @@ def _variables(source: Source, variables: Mapping[str, str], noun: str) -> Itera
     for name, value in variables.items():
         if re.fullmatch(r"[\w.-]{1,100}", name) and not OFF.fullmatch(value):
             yield Fact(source, f"{name}={value[:_NAME_CHARACTERS_MAX]}", f"{noun} {name}")
-            protocol, host = needed_protocol(name, value[:_NAME_CHARACTERS_MAX]) or ("", "")
+            protocol, host = needed_protocol(name, value[:_NAME_CHARACTERS_MAX], variables) or ("", "")
             if "." in host and not host.startswith(("127.", "0.")):
                 yield Fact("protocol", f"{source} {name}", f"{noun} {name} names a server that speaks {protocol}")
 

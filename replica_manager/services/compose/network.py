@@ -64,7 +64,7 @@ def convert_hosts(draft: Draft, inside: list[str]) -> None:
         host = url["host"] if url else value.partition(":")[0] if is_host else ""
         is_store = _STORE_SCHEMES.match(url["scheme"]) if url else re.search("(?i)db|database|sql|^pg|postg|redis", key)
         place, is_tls = (owner, f"environment.{key}"), value.startswith(("tls://", "ssl://"))
-        protocol, server = needed_protocol(key, value) or ("", "")
+        protocol, server = needed_protocol(key, value, draft.environment | draft.daemons.get(owner, {})) or ("", "")
         if protocol and server not in (*names, *LOOPBACK):
             problem = f"names a server that speaks {protocol}, but a cell can only send mail and make HTTP calls; "
             problem += "unset this if the application runs without that server, or else keep the application outside"

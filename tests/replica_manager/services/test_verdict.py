@@ -220,6 +220,13 @@ def test_a_server_with_another_protocol_is_refused(name: str, value: str, protoc
     assert headings(verdict({}, inherited={name: value}).render()) == ["May not work: connections to other servers"]
 
 
+def test_a_bare_host_is_refused_for_the_port_beside_it() -> None:
+    variables = {"WEBMAIL_HOST": "mail.a.test", "WEBMAIL_PORT": "143"}
+    with pytest.raises(ServiceError, match="WEBMAIL_HOST: names a server that speaks IMAP,"):
+        convert({"web": {"image": "a", "environment": variables}})
+    assert headings(verdict({}, environment=variables).render()) == ["Will not work: connections to other servers"]
+
+
 def test_mail_calls_and_the_own_ports_of_an_application_need_no_other_protocol() -> None:
     variables = {"A_SMTP_SERVER": "tls://a.test", "MAIL_HOST": "ssl://a.test", "RELAY": "ssl://a.test:465"}
     variables |= {"LDAP_HELP_URL": "https://a.test", "LDAP_USER": "a.b", "IMAP_HOST": "", "SFTP_ADDR": "0.0.0.0:2022"}
