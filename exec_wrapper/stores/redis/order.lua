@@ -112,7 +112,7 @@ local redis = (function(real)
   -- In a script, the server itself orders a set that is not to be sorted. It leaves only these ties open.
   function ordered.SORT(name, key, ...)
     local words = ' ' .. string.upper(table.concat({...}, ' ')) .. ' '
-    if string.find(words, ' BY %S*%*') and string.find(words, ' ALPHA ') and call('TYPE', key).ok == 'set' then
+    if string.find(words, ' BY %S*%*') and string.find(words, ' ALPHA ') and string.find(call('TYPE', key).ok, 'set$') then
       fail('SORT of a set cannot combine BY and ALPHA in a SPARE cell, because ties have no order; use a list')
     end
     return call(name, key, ...)

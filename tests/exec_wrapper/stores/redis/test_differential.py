@@ -61,6 +61,7 @@ EVAL return(redis.call('hgetall',KEYS[1])) 1 $H
 CHOSEN = """
 SPOP $S; SPOP $S 2; SRANDMEMBER $S; SRANDMEMBER $S -3; HRANDFIELD $H; HRANDFIELD $H 2 WITHVALUES; RANDOMKEY; DBSIZE
 ZRANDMEMBER $Z -2 WITHSCORES; ZSCAN $Z 0; SPARE.EXPIRE; SPARE.EXPIRE; INFO; SWAPDB 0 1; SORT $S BY t* ALPHA
+SORT $Z BY t* ALPHA
 EVAL return(redis.call('rpush',KEYS[2],math.random(99),unpack(redis.call('smembers',KEYS[1])))) 2 $S $L
 EVAL redis.call('set',KEYS[2],table.concat(redis.call('hvals',KEYS[1]))..tostring(redis.call('spop','s0'))) 2 $H $T
 """
