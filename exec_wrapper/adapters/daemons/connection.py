@@ -10,7 +10,7 @@ from contextlib import suppress
 from http import HTTPStatus
 
 from exec_wrapper.adapters.errors import RequestFailed
-from exec_wrapper.adapters.http.exchange import READ_BYTES, connect
+from exec_wrapper.adapters.http.exchange import READ_BYTES, connect, loses_output_at_reset
 from exec_wrapper.adapters.http.framings import has_framing, rewrite_reply
 from exec_wrapper.adapters.http.reply_reader import Body, ReplyReader
 from exec_wrapper.adapters.http.service import address_for
@@ -44,6 +44,7 @@ class ClientConnection:
         self._description = description
         self._unsent: deque[memoryview] = deque()
         self.unsent_bytes = 0
+        self._was_reset = False
         self.is_shut = False
         """Whether the server has been told that no input follows."""
         self.queue(head)
@@ -71,7 +72,8 @@ class ClientConnection:
             size = self.socket.send(self._unsent[0][:_PIECE_BYTES])
         except BlockingIOError:
             return False
-        except OSError:
+        except OSError as error:  # Only one call learns of a reset. After an orderly end, the error is another.
+            self._was_reset |= isinstance(error, ConnectionResetError)
             self._drop_unsent()
             return False
         self.unsent_bytes -= size
@@ -107,7 +109,8 @@ class ClientConnection:
         has_read = False
         while not self.is_over and (data := self._read()) is not None:
             has_read = True
-            if self.is_broken:
+            if not data and self._was_reset and loses_output_at_reset(self.socket) and not self.has_switched:
+                self.is_broken = True
                 break
             try:
                 self.body.add(self.reader.feed(data))
@@ -123,9 +126,7 @@ class ClientConnection:
         except BlockingIOError:
             return None
         except OSError:
-            # A server that closes with unread input causes a reset, and TCP then drops its unsent output. Only the
-            # framing could show that nothing is missing. Source: RFC 9112, section 8.
-            self.is_broken = self.socket.family != socket.AF_UNIX and not self.has_switched
+            self._was_reset = True
             return b""
 
     @property

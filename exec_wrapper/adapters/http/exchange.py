@@ -51,7 +51,10 @@ def _read_reply(connection: "Connection", method: bytes, body_bytes_max: int, wa
     reader, body = ReplyReader(method), Body(body_bytes_max)
     while not reader.is_complete:
         had_head = reader.head is not None
-        pieces = reader.feed(connection.receive())
+        data = connection.receive()
+        if connection.has_lost_output and not data:
+            raise RequestFailed("the service has reset the connection before the end of its reply")
+        pieces = reader.feed(data)
         if watch is not None and reader.head is not None:
             if not had_head:
                 watch.on_head(reader.head.header_lines)
@@ -97,6 +100,8 @@ class Connection:
         self._deadline_s = deadline_s
         self._on_wait = on_wait
         self._watch = watch
+        self.has_lost_output = False
+        """Whether the end that `receive` has reported may have come before the end of the reply."""
         self._poll = select.poll()
         for alarm in alarms:
             self._poll.register(alarm, select.POLLIN)
@@ -130,8 +135,7 @@ class Connection:
             except BlockingIOError:
                 continue
             except OSError:
-                # A server that closes with unread input causes a reset. The reply's framing shows whether data is
-                # missing.
+                self.has_lost_output = loses_output_at_reset(self._socket)
                 return b""
 
     def _await_socket(self) -> None:
@@ -151,8 +155,17 @@ class Connection:
                 self._output[:1] = [rest] if len(rest) else []
         except BlockingIOError:
             pass
-        except OSError:
+        except OSError as error:  # Only one call learns of a reset. After an orderly end, the error is another.
+            self.has_lost_output |= isinstance(error, ConnectionResetError) and loses_output_at_reset(self._socket)
             self._output.clear()
+
+
+def loses_output_at_reset(connection: socket.socket) -> bool:
+    """A server that closes with unread input causes a reset, and TCP then drops its unsent output.
+
+    Only a reply's framing can then show that nothing is missing. Source: RFC 9112, section 8.
+    """
+    return connection.family != socket.AF_UNIX
 
 
 def connect(address: str, head: bytes, timeout_s: float) -> socket.socket:

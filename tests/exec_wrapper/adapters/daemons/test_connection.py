@@ -1,11 +1,15 @@
 """The end of a reply on a real socket. Source: RFC 9112, section 8."""
 
 import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from exec_wrapper.adapters.daemons.connection import ClientConnection
+from exec_wrapper.adapters.errors import RequestFailed
+from exec_wrapper.adapters.http.exchange import exchange
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.http_messages import parse_request
 
@@ -31,3 +35,13 @@ def test_a_reset_does_not_complete_a_reply(header: bytes, size: int, shuts_down:
             while not client.is_over and client.is_ready(60):
                 client.receive()
             assert client.reply().status == status
+
+
+def test_nor_does_it_for_a_replaceable_server() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        reply = pool.submit(exchange, f"tcp:127.0.0.1:{listener.getsockname()[1]}", REQUEST, time.monotonic() + 60, 99)
+        with listener.accept()[0] as server:
+            server.recv(1)
+            server.send(b"HTTP/1.0 200 OK\r\n\r\nhalf")
+        with pytest.raises(RequestFailed, match="reset"):
+            reply.result()
