@@ -112,7 +112,7 @@ POSTGRESQL_DEFAULTS = {
     "synchronous_commit": "off",
     "full_page_writes": "on",
     # The store replaces all objects in one transaction, which locks each of them.
-    "max_locks_per_transaction": "512",
+    "max_locks_per_transaction": "660",
     "wal_level": "minimal",
     "max_wal_senders": "0",
     "min_wal_size": "2MB",

@@ -93,6 +93,8 @@ class KeptDaemon:
         """Its points so far, and that count when it last held no lock and when it last waited for the server."""
         self._calls_server = False
         self._sessions: list[set[int]] = [set() for _ in self._databases]
+        self.has_connected = False
+        """Whether its last run has left a new connection to a database."""
         self.signals: set[int] = set()
         """The signals that the application has sent it since its last run."""
         self.signal_us: int | None = None
@@ -249,10 +251,12 @@ class KeptDaemon:
         yield
         if self._redis:
             self._redis.end_run(self._number)
+        self.has_connected = False
         for database, own, before in zip(self._databases, self._sessions, earlier, strict=True):
             others, present = set(database.kept_sessions) - own, database.sessions()
             own.intersection_update(present)
             own.update(present - before)
+            self.has_connected |= bool(present - before)
             database.kept_sessions = others | own
 
     @property

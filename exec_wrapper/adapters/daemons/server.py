@@ -194,6 +194,7 @@ class KeptServer:
             verdict.writes[losses.REFUSING] = b"1"
         has_changed = is_new or ending.has_exited or has_answer or table.has_changed or bool(verdict.writes)
         has_changed |= life != rules.recovered(life, now_us)
+        has_changed |= server.has_connected  # The id of a connection comes from the seed of its run.
         if (wish == PRECEDE or _only_passes_time(wish)) and not (has_changed or self._upkeep.state.read_early()):
             server.sequence -= wish == PRECEDE  # It sees nothing of the request that follows, which may be undone.
             return verdict._replace(keeps_changes=False)  # J4

@@ -1,7 +1,7 @@
 /* Python orders a set of objects by their addresses, and Celery's timers that are due at once too. Its objects are in
  * *arenas*, which it maps one by one. Under a supervisor, a process has the same history on all replicas. So these
  * orders agree if the arenas follow each other from an aligned address. That address stays random, with 14 bits.
- * A set uses these bits only after several collisions.
+ * A set of such objects uses these bits only after several collisions. The hash of a tuple uses them all.
  */
 
 #define ARENAS_START (1L << 44)

@@ -117,7 +117,7 @@ int main(int count, char **arguments) {
     int file = open(page_path = arguments[2], O_RDWR | O_CLOEXEC | O_NOFOLLOW);
     if (file < 0 || (page = mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) fail(page_path);
     close(file);
-    page->client_port = atoi(arguments[6]);
+    if (atoi(arguments[6])) page->client_port = atoi(arguments[6]); /* That of a Go command uses the same page. */
     shown_monotonic_ns = (void *)page + atol(arguments[3]), shown_wall_us = (void *)page + atol(arguments[4]);
     make_namespace(atoi(arguments[5]));
     make_filter();
