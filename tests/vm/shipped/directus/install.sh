@@ -6,5 +6,6 @@ cd directus
 # This release of its sandbox comes compiled.
 echo '{"overrides": {"isolated-vm": "6"}}' > package.json
 npm install --ignore-scripts --prefer-offline "directus@$VERSION"
-PATH=$node/bin:$PATH CFLAGS=-O0 CXXFLAGS=-O0 npm_config_nodedir=$node npm rebuild --build-from-source sqlite3
+export PATH="$node/bin:$PATH" CPATH="$node/include" CFLAGS=-O0 CXXFLAGS=-O0
+npm_config_nodedir=$node npm rebuild --build-from-source sqlite3
 rm -r "$node/include" "$node/share"
