@@ -100,7 +100,10 @@ class ClientStream:
 
     def close(self) -> None:
         """Close the connection after all written data has been handed to the transport."""
-        self.writer.when_drained(self._close_now)
+        if self._resets:  # Until the kernel has the last byte, an abort must not look like the end.
+            self.writer.when_sent(self._close_now)
+        else:
+            self.writer.when_drained(self._close_now)
 
     def _close_now(self) -> None:
         self._set_resets(False)

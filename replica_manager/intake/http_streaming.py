@@ -69,6 +69,8 @@ class StreamingConnection(OrderingConnection):
     def eof_received(self) -> bool:
         """Also tell the server."""
         stays_open = super().eof_received()
+        if self._streamed is not None:
+            self._active_ms = self._listener.now_ms()
         self._pass_end_of_input()
         return stays_open
 

@@ -21,6 +21,7 @@ class PacedWriter:
         """The unsent bytes that are in files, not in memory."""
         self._is_paused = False
         self._on_drained: Callable[[], None] | None = None
+        self._awaits_kernel = False
 
     @property
     def unsent_bytes(self) -> int:
@@ -55,6 +56,13 @@ class PacedWriter:
         self._on_drained = action
         self._drain()
 
+    def when_sent(self, action: Callable[[], None]) -> None:
+        """Call `action` as soon as the kernel has all data."""
+        self._awaits_kernel = True
+        if not self._transport.is_closing():
+            self._transport.set_write_buffer_limits(0)  # So `resume` follows once its buffer is empty.
+        self.when_drained(action)
+
     def pause(self) -> None:
         """Stop writing, because the transport's buffer is full."""
         self._is_paused = True
@@ -80,6 +88,6 @@ class PacedWriter:
             self._queued_bytes -= len(piece)
             self.spooled_bytes -= len(piece) if is_spooled else 0
             self._transport.write(self._encrypt(piece))
-        if not self._queue and self._on_drained is not None:
+        if self._on_drained is not None and not (self.unsent_bytes if self._awaits_kernel else self._queue):
             action, self._on_drained = self._on_drained, None
             action()

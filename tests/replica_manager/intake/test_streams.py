@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import random
+import socket
 from contextlib import nullcontext
 from unittest.mock import Mock
 
@@ -137,6 +138,22 @@ def test_the_server_learns_at_once_that_the_client_of_a_long_poll_has_left(serve
     serve(HttpListener, scenario)
 
 
+def test_a_stream_that_was_idle_can_answer_the_end_of_its_input() -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        client.send(HANDSHAKE)
+        await server.say(0, SWITCH)
+        await client.receive(len(SWITCH))
+        served.sweep_after(PARTIAL_MS_MAX + 1)
+        client.writer.write_eof()
+        await eventually(lambda: server.shut)
+        served.sweep_after(1)
+        await server.say(0, b"last", END)
+        assert await client.rest() == b"last"
+
+    serve(HttpListener, scenario)
+
+
 def test_only_the_last_request_of_a_pipeline_sees_its_end() -> None:
     async def scenario(served: Served) -> None:
         server, client = Server(served), await served.connect()
@@ -161,6 +178,28 @@ def test_a_reply_without_a_length_ends_with_a_reset_unless_it_is_complete(end: i
         await server.say(0, b"", end) if end else served.listener.close()
         with nullcontext() if end == END else pytest.raises(ConnectionResetError):
             assert await client.reader.read() == b""
+
+    serve(HttpListener, scenario, run=run)
+
+
+@pytest.mark.parametrize("run", [asyncio.run, event_loop.run])
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_a_reply_without_a_length_is_complete_only_once_the_kernel_has_it(is_dropped: bool, run: Run) -> None:
+    async def scenario(served: Served) -> None:
+        server, client = Server(served), await served.connect()
+        whole = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + bytes(900_000)
+        client.send(b"GET / HTTP/1.0\r\n\r\n")
+        await eventually(lambda: server.names)
+        (connection,) = served.listener.connections
+        connection._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        client.writer.transport.pause_reading()
+        await server.say(0, whole, END)
+        await eventually(lambda: connection.unread_bytes)
+        if is_dropped:
+            served.listener.close()
+        client.writer.transport.resume_reading()
+        with pytest.raises(ConnectionResetError) if is_dropped else nullcontext():
+            assert await client.reader.read() == whole
 
     serve(HttpListener, scenario, run=run)
 
