@@ -7,11 +7,13 @@ nothing is missing on these. Source: docs/internals/rules/streams.md.
 import heapq
 import itertools
 import random
+import select
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from exec_wrapper.adapters.daemons.connection import ClientConnection
 from exec_wrapper.adapters.daemons.streams import visits
@@ -21,6 +23,7 @@ from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import streams
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.service_adapter import RequestContext
+from replica_manager.intake import stream_visits
 from replica_manager.intake.stream_visits import StreamVisits
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
@@ -28,7 +31,7 @@ from replica_manager.protocol.requests import Outcome, Submission
 HANDSHAKE = b"GET / HTTP/1.1\r\nUpgrade: websocket\r\n\r\n"
 SWITCH = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 BATCH_BYTES = 300
-WEIGHTS = {"open": 30, "send": 80, "write": 160, "leave": 6, "end": 6, "hold": 4, "crash": 1, "restore": 1}
+WEIGHTS = {"open": 30, "send": 80, "write": 160, "shut": 8, "leave": 6, "end": 6, "hold": 4, "crash": 1, "restore": 1}
 FAULTY_S, QUIET_S = 90.0, 3.0 * streams.LEASE_S
 
 
@@ -40,6 +43,8 @@ class Link:
         self.server: socket.socket | None = None
         self.client_sent = self.client_got = self.server_sent = self.server_got = b""
         self.is_open = self.has_ended = self.is_complete = False
+        self.is_shut = self.has_read_end = False
+        """Whether the client has ended its input, and whether the server has read that."""
 
     def on_output(self, data: bytes) -> None:
         assert not self.has_ended
@@ -60,7 +65,16 @@ class Link:
                     data = b""
                 self.server_got += data
                 if not data:
-                    self.hang_up()
+                    self._on_end_of_input(self.server)
+                    return
+
+    def _on_end_of_input(self, server: socket.socket) -> None:
+        poll = select.poll()
+        poll.register(server, select.POLLHUP)
+        if poll.poll(0):
+            self.hang_up()
+        else:
+            self.has_read_end = True
 
     def hang_up(self) -> None:
         if self.server is not None:
@@ -73,7 +87,9 @@ class Link:
         assert self.client_sent.startswith(arrived), "H4: the server has got wrong input"
         assert self.is_open == (self.server is not None), "H5: only one side has closed"
         assert got == self.server_sent or not (self.is_open or self.is_complete), "output is missing"
-        assert arrived == self.client_sent or not self.is_open, "input is missing"
+        assert arrived == self.client_sent or not (self.is_open or self.has_read_end), "input is missing"
+        assert self.is_shut or not self.has_read_end, "H5: the server has read an end that the client has not sent"
+        assert self.has_read_end or not (self.is_shut and self.is_open), "H5: the end of the input is missing"
 
 
 class Simulation:
@@ -89,13 +105,15 @@ class Simulation:
         self._held_until_s = 0.0
         self._late: dict[ClientId, bytes] = {}
         """Visits without an outcome that may yet be executed."""
-        self._listeners = [StreamVisits(self, 1000, self._later) for _ in range(2)]
+        self._listeners: list[StreamVisits] = []
         self.links: list[Link] = []
 
     def run(self) -> None:
         with ExitStack() as stack:
             self._server = stack.enter_context(closing(socket.create_server(self._path, family=socket.AF_UNIX)))
             stack.callback(self._crash)
+            stack.enter_context(patch.object(stream_visits, "_random_id", lambda: self._chance.randbytes(8).hex()))
+            self._listeners = [StreamVisits(self, 1000, self._later) for _ in range(2)]
             for listener in self._listeners:
                 listener.on_news(True, "")
             for _ in range(400):
@@ -134,9 +152,12 @@ class Simulation:
             self._crash()
         elif kind == "open" or link is None:
             self._open(Link(self._chance.choice(self._listeners)))
-        elif kind == "send" and link.is_open:
+        elif kind == "send" and link.is_open and not link.is_shut:
             link.client_sent += data
             link.listener.send(link.name, data)
+        elif kind == "shut" and link.is_open:
+            link.is_shut = True
+            link.listener.shut(link.name)
         elif kind == "leave":
             self._leave(link)
         elif link.server is not None:
@@ -193,7 +214,7 @@ class Simulation:
         for key, value in leases.writes().items():
             self._stored.pop(key) if value is None else self._stored.update({key: value})
         self._backups.append(dict(self._stored))
-        for ring in self._bell.rings(leases, self._table.waiting_listeners, self._life, 2**62, context):
+        for ring in sorted(self._bell.rings(leases, self._table.waiting_listeners, self._life, 2**62, context)):
             for listener in self._listeners * (not self._is_faulty(0.2)):
                 self._soon(partial(listener.on_news, True, ring.encode()))
         return http.canonical_reply(reply, b"GET", context.timestamp_us, 1 << 20)

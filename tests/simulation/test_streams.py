@@ -23,6 +23,12 @@ def test_each_side_gets_a_prefix_and_an_open_stream_lacks_nothing(seeds: range) 
     links = [link for simulation in simulate(seeds) for link in simulation.links]
     assert any(link.is_open and link.client_sent and link.server_sent for link in links)
     assert any(link.is_complete for link in links)
+    assert any(link.has_read_end and link.client_sent for link in links)
+
+
+def test_a_seed_decides_everything() -> None:
+    first, second = ([(one.name, one.client_got) for one in simulate(range(1))[0].links] for _ in range(2))
+    assert first == second
 
 
 @pytest.mark.parametrize(
@@ -30,6 +36,7 @@ def test_each_side_gets_a_prefix_and_an_open_stream_lacks_nothing(seeds: range) 
     [
         (StreamVisits, "_start_over", lambda self: setattr(self, "_visit", None)),
         (StreamVisits, "_report_end", lambda self, name, kind: None),
+        (StreamVisits, "shut", lambda self, name: None),
         (StreamVisits, "_cut", lambda self, is_dead: None),
         (Leases, "contradicts", lambda self, listener, receipt: False),
         (Leases, "end", lambda self, listener: None),

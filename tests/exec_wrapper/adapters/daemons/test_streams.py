@@ -122,12 +122,14 @@ def test_only_a_websocket_takes_input(cell: DaemonCell, listener: Listener) -> N
 @pytest.mark.parametrize("is_silent", [True, False])
 def test_the_end_of_a_lease_closes_its_streams(cell: DaemonCell, listener: Listener, is_silent: bool) -> None:
     other = Listener(cell, "b")
-    listener.open("ws(self)"), other.open("ws(self)")
+    listener.open("ws(self) or say(b'left')")
+    staying = other.open("ws(self)")
     for _ in range(8 if is_silent else 0):
         cell.now_us += 5_000_000
         other.visit()
     visited = listener.visit(starts_over=not is_silent)
     assert (visited.token, visited.events, other.visit().token) == ("", b"", other.token)
+    assert other.body(staying) == b"left"  # No request or timer was needed.
     assert ask(cell, "len(peers), gone") == (1, [1])
 
 
