@@ -157,6 +157,11 @@ def decode_visited(reply: bytes) -> Visited | None:
     return Visited(token, int(sequence), has_taken_input == "1", has_more == "1", bytes(reply[found.end() :]), receipt)
 
 
+def origin_in(receipt: str) -> str:
+    """Return the first token of the lease that has issued a receipt, or nothing if there was no lease."""
+    return receipt.partition(".")[0]
+
+
 # ── rings ──
 
 RING = "ring"

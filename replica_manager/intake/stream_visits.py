@@ -43,7 +43,7 @@ class _Stream:
         """Empty until the reply to its request has come."""
         self.opened_after = 0
         """The number of visits that had been sent by then."""
-        self.is_shut = False
+        self.is_shut = self.has_output = False
         self.early: list[Event] = []
         """Those that have overtaken that reply."""
 
@@ -251,23 +251,26 @@ class StreamVisits:
         assert self._visit is not None
         is_repeated = bool(self._visit.events) and not visited.has_taken_input
         self._visit = self._visit._replace(receipt=visited.receipt) if is_repeated else None
+        if streams.origin_in(visited.receipt) != streams.origin_in(self._receipt):
+            # Their lease has ended. A restore could bring it back with the same output, and no receipt would show it.
+            self._cut(lambda stream: stream.has_output)
         self._visited, self._receipt, self._silent_s = visited.sequence, visited.receipt, 0
         self._rung = {sequence for sequence in self._rung if sequence >= visited.sequence}
         self._is_wanted |= visited.has_more
         for event in streams.events_in(visited.events):
             self._hand_out(event)
         if not visited.has_more and self._token_counts.keys() - {visited.token}:
-            self._cut(lambda stream: stream.token != visited.token and stream.opened_after < self._sent_count)
+            self._cut(lambda one: one.token not in ("", visited.token) and one.opened_after < self._sent_count)
 
     def _start_over(self) -> None:
         self._visit = Visit(self.listener, starts_over=True) if self.is_offered or self._streams else None
-        self._cut(lambda _: True)
+        self._cut(lambda stream: bool(stream.token))
         self._inputs.clear()
         self._held_bytes = self._silent_s = 0
         self._ends.clear()
 
     def _cut(self, is_dead: Callable[[_Stream], bool]) -> None:
-        for name in [name for name, stream in self._streams.items() if stream.token and is_dead(stream)]:
+        for name in [name for name, stream in self._streams.items() if is_dead(stream)]:
             self._hand_out(Event(CUT, name))
 
     def _hand_out(self, event: Event) -> None:
@@ -275,7 +278,9 @@ class StreamVisits:
         if stream is None:
             if event.kind == DATA:
                 self._report_end(event.stream, END)
-        elif not stream.token:
+            return
+        stream.has_output = True
+        if not stream.token:
             stream.early.append(event)
         elif event.kind == DATA:
             stream.client.on_output(event.data)

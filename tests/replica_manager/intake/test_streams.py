@@ -5,7 +5,7 @@ import itertools
 import random
 import socket
 from contextlib import nullcontext
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 from websockets.frames import Close, CloseCode, Frame, Opcode
@@ -232,3 +232,19 @@ def test_the_streams_are_closed_once_the_cell_has_been_away_for_a_lease(has_id: 
         for _ in range(len(timers)):
             timers.pop(0)()
     client.on_end.assert_called_once_with(is_complete=False)
+
+
+def test_a_lease_that_has_ended_and_is_restored_repeats_no_output() -> None:
+    timers, port, client = [], Mock(), Mock()
+    visits = StreamVisits(port, REQUEST_BYTES_MAX, lambda _, action: timers.append(action))
+    port.open_client.side_effect = lambda *_: visits.client_opened(0, b"id")
+    visits.on_news(True, "")
+    name = visits.begin(client, GET)[0]
+    output = streams.Visited("token", 1, True, False, Event(DATA, name, b"once").encode(), "token.1")
+    for visited in (output, streams.Visited("", 1, True, False, b"", ".0"), output):
+        visits.on_news(True, streams.Ring(visits.listener, 1, 0).encode())
+        while timers:
+            timers.pop(0)()
+        visits.replied(b"id", 0, Outcome.ANSWERED, http.canonical_reply(visited.reply(), b"GET", 0, 1 << 20))
+    visits.opened(name, "token")
+    assert client.mock_calls == [call.on_output(b"once"), call.on_end(is_complete=False)]
