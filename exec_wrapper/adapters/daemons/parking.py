@@ -116,7 +116,7 @@ def find_lasting(
         daemon = Lasting(name, launch.digest, detaches, digest_of(mark or ""), stop_signal)
         lasting.setdefault((launch.digest, mark or ""), daemon)
     kept = list(lasting.values())[:PARKED_MAX]
-    for name in [daemon.name for daemon in kept]:
+    for name in [] if description.keeps_server else [daemon.name for daemon in kept]:
         if container.spec.runs_daemons:
             _notes.warning("note: the container starts %s, which the cell runs as a daemon, again at each exit", name)
         else:
