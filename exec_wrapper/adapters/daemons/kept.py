@@ -100,6 +100,8 @@ class KeptDaemon:
         self.signal_us: int | None = None
         """Its time when it got the stop signal."""
         self._killed_at_ns = NEVER
+        self._redis_due_ns = NEVER
+        """When the next of its blocked pops times out."""
 
     def add(self, group: Group, spawn: Spawn) -> Group:
         """Start processes, which are held before their first instruction. Raises `JobFailed`."""
@@ -161,7 +163,7 @@ class KeptDaemon:
         # Beyond `limit`, the run is cut at the next poll. Beyond `last_limit`, it is cut at any point.
         limit = self._point_count + (1 if stops and self.signal_us is None else self.budget)
         last_limit = self._point_count + _POINTS_FACTOR * self.budget
-        is_cut = False
+        is_cut, walk_end_ns = False, 0
         supervisor.skip_to(supervisor.now_ns + (leap_us - self.time_us) * 1000)
         if self._redis and self.history:  # An answer that is due comes before the timeout of its reader.
             self._shim.name_daemon(self._number, holds_pops=stops and self.signal_us is None)
@@ -173,7 +175,7 @@ class KeptDaemon:
             if self.signal_us is None and supervisor.now_ns > end_ns + _AHEAD_NS:
                 limit = last_limit = self._point_count - 1  # It is too far ahead, so cut the run at once.
             self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self.signal_us is None))
-            report = self._await_idle(limit, on_wait, await_server)
+            report, walk_end_ns = self._await_idle(limit, on_wait, await_server, walk_end_ns), 0
             if report.state == IDLE and self.signal_us is not None and self._signal():
                 continue
             failure = self._end_of_life(report)
@@ -191,6 +193,8 @@ class KeptDaemon:
                 continue
             elif supervisor.now_ns < (until_ns := end_ns if self.signal_us is None else self._killed_at_ns):
                 supervisor.skip_to(min(report.due_ns, until_ns))  # Fire its next timer, or go to the end.
+                if self.signal_us is None and not self.calls:  # Some servers have hundreds of timers in a second.
+                    walk_end_ns = min(end_ns, self._redis_due_ns - 1)
                 continue
             elif not self.may_pause():  # It sleeps in a transaction, so its clock must run ahead.
                 if report.due_ns <= end_ns + _AHEAD_NS + timeout_ns:
@@ -283,13 +287,15 @@ class KeptDaemon:
             due_us = self.time_us + max(self._supervisor.halt() - self._supervisor.now_ns, 0) // 1000
             self.time_us += max((now_us - due_us) // _DAY_US - _LATE_DAYS_MAX, 0) * _DAY_US
 
-    def _await_idle(self, limit: int, on_wait: Callable[[], None], await_server: Callable[[], None]) -> Report:
+    def _await_idle(
+        self, limit: int, on_wait: Callable[[], None], await_server: Callable[[], None], walk_end_ns: int = 0
+    ) -> Report:
         """Let the daemon run until it exceeds `limit` points, exits, or can continue only at a later time."""
         exits = self._upkeep.exits
         served = exits.serve()
         while True:
             with exits.silent():
-                report = self._supervisor.run(on_wait, limit)
+                report, walk_end_ns = self._supervisor.run(on_wait, limit, walk_end_ns), 0
             self._point_count = report.point_count
             on_wait()
             if report.has_watches:
@@ -308,8 +314,8 @@ class KeptDaemon:
             if self._shim.has_sleeping_thread(self._upkeep.service.tag):  # A statement such as pg_sleep() looks idle.
                 time.sleep(_DATABASE_PAUSE_S)
             elif earlier == served and not woken:
-                due_ns = report.now_ns + (due_us - self._shim.time_us) * 1000 if due_us else NEVER
-                return report._replace(due_ns=min(report.due_ns, due_ns))
+                self._redis_due_ns = report.now_ns + (due_us - self._shim.time_us) * 1000 if due_us else NEVER
+                return report._replace(due_ns=min(report.due_ns, self._redis_due_ns))
 
     def may_pause(self) -> bool:
         """Return whether other requests can use the stores now."""

@@ -30,7 +30,7 @@ IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c."""
 
 _ATTACH, _WATCH, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS, _TAKE_FAILURE = range(7)
-_COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("7q")
+_COMMAND, _REPLY = struct.Struct("5q"), struct.Struct("7q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
 _CLONE_NEWPID = 0x20000000
@@ -127,7 +127,7 @@ class Supervisor:
     def attach(self) -> None:
         """Put the calling process under the supervisor. Call this between fork and exec, before giving up root."""
         _prctl(_PR_SET_PTRACER, self._process.pid, 0, 0, 0)  # Only Yama knows this, and only without root needs it.
-        self._socket.send(_COMMAND.pack(_ATTACH, 0, 0, 0))
+        self._socket.send(_COMMAND.pack(_ATTACH, 0, 0, 0, 0))
         while len(rules := self._socket.recv(_FILTER_BYTES_MAX)) == _REPLY.size:  # Skip replies to old commands.
             pass
         code = ctypes.create_string_buffer(rules)
@@ -152,13 +152,15 @@ class Supervisor:
         """
         self.now_ns = max(self.now_ns, min(-(-time_ns // 1000) * 1000, NEVER))
 
-    def run(self, on_wait: Callable[[], None], point_limit: int = NEVER) -> Report:
+    def run(self, on_wait: Callable[[], None], point_limit: int = NEVER, walk_end_ns: int = 0) -> Report:
         """Return when everything is idle and no wait is due, or before the first point beyond the limit.
+
+        Until the first point, connection or exit, the clock also moves to each wait that ends by `walk_end_ns`.
 
         Raises:
             RequestFailed: the supervisor has exited, or `on_wait` has raised it.
         """
-        self._send(_RUN, self.now_ns, point_limit)
+        self._send(_RUN, self.now_ns, point_limit, walk_end_ns)
         return self._receive(on_wait)
 
     def halt(self, process_id: int = 0) -> int:
@@ -183,10 +185,10 @@ class Supervisor:
         self._send(_FORGET_EVENTS, sequence)
         self._receive(lambda: None)
 
-    def _send(self, operation: int, value: int, second: int = 0) -> None:
+    def _send(self, operation: int, value: int, second: int = 0, third: int = 0) -> None:
         self._number += 1
         try:
-            self._socket.send(_COMMAND.pack(operation, self._number, value, second))
+            self._socket.send(_COMMAND.pack(operation, self._number, value, second, third))
         except OSError as error:
             raise RequestFailed("the supervisor has exited") from error
 

@@ -7,7 +7,7 @@
 enum operation { ATTACH, WATCH, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS, TAKE_FAILURE };
 enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
-static struct { int64_t operation, number, value, second; } command = {HALT};
+static struct { int64_t operation, number, value, second, third; } command = {HALT};
 
 static void reply(enum state state, pid_t process) {
     int64_t words[] = {command.number, state, now_ns, next_due(process).at_ns, point_count, failed_status, !!watchers};
@@ -51,7 +51,7 @@ static void receive_command(void) {
     busy_since_ns = real_ns(), doubt_all();
     move_clocks(command.value);
     if (command.operation == HALT) reply(IDLE, command.second);
-    if (command.operation == RUN) point_limit = command.second, stopped_at = NO_POINT;
+    if (command.operation == RUN) point_limit = command.second, stopped_at = NO_POINT, walk_end_ns = command.third;
 }
 
 static bool has_traced_threads(void) {
@@ -89,11 +89,12 @@ static int64_t run(void) {
     for (struct thread *one = threads; one; one = one->next) one->is_settled = true;
     struct thread *stale = first_stale();
     if (stale) return asker = stale->id, stale->poll_phase = COLLECTS, resume(stale), after_progress();
-    if (reap() || deliver_events()) return doubt_all(), 0;
+    if (reap() || deliver_events()) return doubt_all(), walk_end_ns = 0;
     struct due due = next_due(0);
     struct thread *held = next_held(false) ?: due.at_ns <= now_ns ? NULL : next_held(true);
     if (!stopped_at && held) return give_turn(held), after_progress();
     if (!stopped_at && due.at_ns <= now_ns) return due.thread ? expire(due.thread) : (fire(due.timer), doubt_all()), after_progress();
+    if (!stopped_at && due.at_ns <= walk_end_ns) return move_clocks((due.at_ns + 999) / 1000 * 1000), 0;
     reply(stopped_at == AT_POLL ? BEFORE_POLL : stopped_at ? BEFORE_POINT : has_traced_threads() ? IDLE : ENDED, 0);
     return NEVER;
 }

@@ -44,7 +44,7 @@ static bool on_call(struct thread *one) {
     if (creates_watcher(call.orig_rax)) ask_for_socket(&call), ptrace(PTRACE_SETREGS, one->id, 0, &call);
     long number = one->entry.orig_rax;
     if (number == SYS_listen || number == SYS_connect) stop_pacing(one, call.rdi);
-    if (number == SYS_connect) note_own_client(one);
+    if (number == SYS_connect) note_own_client(one), walk_end_ns = 0;
     one->is_in_call = one->is_amended || may_yield(one);
     one->pipe = S_ISFIFO(used_file.st_mode) ? used_file.st_ino : 0;
     if (one->id != asker) note_call(one);

@@ -23,6 +23,9 @@ static bool has_sent, may_have_woken;
 static ino_t last_pipe; /* that of the call which may have woken another */
 static char **store_paths;
 static int64_t point_count, point_limit = NEVER;
+/* Until this time, the supervisor moves the clock to each timer by itself. It is reset by whatever the adapter must look
+ * at first: a point, a new connection, or an exit. */
+static int64_t walk_end_ns;
 static int64_t busy_since_ns; /* the real time of the last progress; see `while_busy` */
 static enum { NO_POINT, AT_POINT, AT_POLL } stopped_at;
 
@@ -187,7 +190,7 @@ static bool stops_at_point(struct thread *one) {
     uint64_t mark = mark_of(one);
     tick_for_message(one, mark);
     if (!mark) return false;
-    busy_since_ns = real_ns();
+    busy_since_ns = real_ns(), walk_end_ns = 0;
     if (one->has_slept) one->poll_mark = mark, one->has_slept = false;
     if (++point_count > point_limit) stopped_at = mark == one->poll_mark && mark > 1 ? AT_POLL : AT_POINT;
     return one->is_cut = stopped_at;
