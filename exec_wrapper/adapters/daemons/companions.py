@@ -50,9 +50,12 @@ class Companions:
             self._groups[name] = self._server.add(Group(spec), partial(self._daemons.spawn, [spec]))
             self._lives[name] = rules.begun(self._lives[name], self._server.time_us)._replace(history=_RUNNING)
 
-    def signal_stop(self) -> None:
-        """Have all stop, except cron, which stops with the server. None starts within the next seconds."""
-        time_us = self._server.time_us
+    def signal_stop(self) -> bool:
+        """Have all stop, except cron, which stops with the server. None starts within the next seconds.
+
+        Return whether a process has got the signal for the first time.
+        """
+        time_us, is_new = self._server.time_us, False
         for name, life in self._lives.items():
             group = self._groups.get(name)
             if group and is_cron(group.programs):
@@ -60,7 +63,8 @@ class Companions:
             self._lives[name] = rules.before_restart(life, time_us)
             if group:
                 self._killed_at_us.setdefault(name, time_us + group.grace_s * rules.SECOND_US)
-                group.signal_stop()
+                is_new |= group.signal_stop()
+        return is_new
 
     @property
     def are_stopping(self) -> bool:

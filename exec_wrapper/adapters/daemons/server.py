@@ -340,6 +340,8 @@ class KeptServer:
             return _HAS_MORE, self._clients.settle(steps, steps.finish())
         companions.signal_stop()
         ending = self._clients.settle(steps, steps.finish())
+        while not ending.has_exited and companions.signal_stop():  # A shell dies of it, and leaves its child.
+            ending = self._clients.settle(steps, steps.finish())
         companions.reap()
         if not ending.has_exited and (companions.are_stopping or server.calls):
             return _HAS_MORE, ending

@@ -54,6 +54,14 @@ def test_a_key_of_redis_expires_while_the_server_waits(cell: DaemonCell) -> None
     assert cell.ask("[db().set('a', 1, px=100), db().exists('a'), time.sleep(0.2) or db().exists('a')]") == [True, 1, 0]
 
 
+def test_a_daemon_below_a_shell_gets_its_stop_signal_at_once(cell: DaemonCell) -> None:
+    begin(cell, command=["sh", "-c", '"$@"; true', "sh", *WORKER])
+    pass_time(cell, 1)
+    order(cell, RESTART)
+    cell.now_us += 2 * cell.grace_s * 1_000_000
+    assert (restart(cell), cell.rows("lives")[:2], crashes(cell)) == (200, ["start", "stop"], [])
+
+
 def test_a_daemon_that_keeps_exiting_costs_the_server_no_memory(cell: DaemonCell) -> None:
     begin(cell, command=["sh", "-c", 'echo $$ >> "$DATA/starts"; (sleep 2; echo late >> "$DATA/starts") & exit 3'])
     pass_time(cell, 10)
