@@ -155,7 +155,7 @@ class Supervisor:
     def run(self, on_wait: Callable[[], None], point_limit: int = NEVER, walk_end_ns: int = 0) -> Report:
         """Return when everything is idle and no wait is due, or before the first point beyond the limit.
 
-        Until the first point, connection or exit, the clock also moves to each wait that ends by `walk_end_ns`.
+        Until the first point, exit or use of a socket, the clock also moves to each wait that ends by `walk_end_ns`.
 
         Raises:
             RequestFailed: the supervisor has exited, or `on_wait` has raised it.

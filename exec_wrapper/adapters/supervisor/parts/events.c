@@ -36,6 +36,7 @@ static bool on_call(struct thread *one) {
     if (ptrace(PTRACE_GETREGS, one->id, 0, &call)) return false;
     bool is_repeated = one->is_restarting && one->entry.rip == call.rip && one->entry.rsp == call.rsp;
     used_file = used_by(&call) < 0 ? (struct stat){0} : status_of(one, used_by(&call));
+    if (S_ISSOCK(used_file.st_mode)) walk_end_ns = 0;
     bool is_answered = read_clock(one, &call) || use_timer(one, &call) || set_socket_timeout(one, &call) || use_watcher(one, &call);
     enum verdict verdict = is_answered ? CHANGED : is_direct(one, &call) ? begin_direct_call(&call) : PASSED;
     if (verdict == CHANGED) return ptrace(PTRACE_SETREGS, one->id, 0, &call), false;

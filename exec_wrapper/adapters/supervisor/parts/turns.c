@@ -24,7 +24,7 @@ static ino_t last_pipe; /* that of the call which may have woken another */
 static char **store_paths;
 static int64_t point_count, point_limit = NEVER;
 /* Until this time, the supervisor moves the clock to each timer by itself. It is reset by whatever the adapter must look
- * at first: a point, a new connection, or an exit. */
+ * at first: a point, an exit, or any use of a socket. It may have more bytes for one that has been read. */
 static int64_t walk_end_ns;
 static int64_t busy_since_ns; /* the real time of the last progress; see `while_busy` */
 static enum { NO_POINT, AT_POINT, AT_POLL } stopped_at;

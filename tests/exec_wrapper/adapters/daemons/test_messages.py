@@ -112,3 +112,15 @@ def test_a_daemon_that_has_crashed_or_was_removed_is_no_receiver(cell: DaemonCel
     assert cell.ask(publish) == 0
     cell.active = [new]
     assert cell.ask(publish) == 0
+
+
+def test_a_subscriber_that_polls_gets_more_than_its_socket_holds_in_one_run(cell: DaemonCell) -> None:
+    cell.keeps_server = True
+    cell.begin("redis")
+    cell.ask("remembered.update(got=[], reader=db().pubsub()) or remembered['reader'].subscribe('a')")
+    poll = (
+        "lambda: [remembered['got'].append(remembered['reader'].get_message()) or time.sleep(0.01) for _ in range(99)]"
+    )
+    cell.ask(f"[db().publish('a', 'x' * 500_000) for _ in range(40)] and in_thread({poll})")
+    cell.now_us += 2_000_000
+    assert cell.ask("sum(bool(one) for one in remembered['got'])") == 1 + 40
