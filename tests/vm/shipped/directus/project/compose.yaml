@@ -14,5 +14,5 @@ services:
       DB_CLIENT: sqlite3
       DB_FILENAME: /directus/database/data.db
       WEBSOCKETS_ENABLED: "true"
-      TELEMETRY: "false"
+      TELEMETRY: "false"  # Without a licence it still reports, but no rule lets that call out.
       PROJECT_OWNER_ENABLED: "false"
