@@ -277,7 +277,7 @@ def test_the_draws_of_a_launcher_do_not_shift_those_of_the_server(cell: DaemonCe
     assert len(ask(cell, "secret")) == 33
 
 
-def test_python_orders_its_objects_alike_although_their_addresses_differ(cell: DaemonCell) -> None:
-    begin(cell, codes=["things = {object(): number for number in range(200_000)}"] * 2)
-    assert len(ask(cell, "[(things[one], id(one) % 2**32) for one in sorted(things, key=id)[::100]]")) == 2000
-    assert cell.decide(post("id(next(iter(things))), id(int)"))[0] is Outcome.VOID
+def test_the_addresses_of_pythons_objects_are_random_only_in_their_high_bits(cell: DaemonCell) -> None:
+    begin(cell, codes=["things = [object() for _ in range(200_000)]"] * 3)
+    assert ask(cell, "{id(one) % 2**32 >> 26 for one in things}, len({id(one) >> 32 for one in things})") == ({0}, 1)
+    assert cell.decide(post("id(things[-1]) >> 32"))[0] is Outcome.VOID
