@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import psutil
 
@@ -27,9 +28,17 @@ def _spread(values: list[float]) -> str:
     return f"{statistics.median(values):.3g} ({min(values):.3g} to {max(values):.3g})"
 
 
+def _is_in_domain(process: psutil.Process, cell: ChatCell) -> bool:
+    """libvirt's domains are no children of the cell's processes."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return f"spare-{cell.config.cell.name}-" in Path(f"/proc/{process.pid}/cgroup").read_text()
+    return False
+
+
 def _cpu_s_by_part(cell: ChatCell) -> Counter[str]:
     tops = [process.pid for process in cell.processes()] + [proxy.process.pid for proxy in cell.proxies]
     processes = {one for pid in tops for top in [psutil.Process(pid)] for one in [top, *top.children(recursive=True)]}
+    processes.update(one for one in psutil.process_iter() if _is_in_domain(one, cell))
     parts: Counter[str] = Counter()
     for process in processes:
         with suppress(psutil.NoSuchProcess):
@@ -40,7 +49,9 @@ def _cpu_s_by_part(cell: ChatCell) -> Counter[str]:
 
 
 def _cpu_s(cell: ChatCell) -> float:
-    return _cpu_s_by_part(cell).total()
+    parts = _cpu_s_by_part(cell)
+    assert parts["adapters"], "the domains' processes were not found"
+    return parts.total()
 
 
 @contextmanager
