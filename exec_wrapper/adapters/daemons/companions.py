@@ -81,7 +81,7 @@ class Companions:
             failure = group.failure(status, status is None or group.is_working, life.is_stopping, is_late)
             if failure is None:
                 continue
-            if failed_status := self._server.remove(self._groups.pop(name)):
-                failure = failure or f"one of its processes has exited with status {failed_status}"
+            failed_status = self._server.remove(self._groups.pop(name))
+            failure = failure or group.lost_job(failed_status)
             self._killed_at_us.pop(name, None)
             self._lives[name] = self._daemons.ended(name, life, time_us, failure)

@@ -26,7 +26,10 @@ class Group:
         self._stop_signal = signal.Signals[spec.stop_signal]
         self._own_signals = [signal.Signals[member.stop_signal] for member in members]
         self._detaches = detaches
+        self._guards_jobs = not (members or detaches)
+        """Whether a process that has lost its parent may be in the middle of a job, as below a shell's loop."""
         self._signalled: set[int] = set()
+        self._has_signalled_orphan = False
 
     @property
     def first(self) -> "subprocess.Popen[bytes]":
@@ -46,17 +49,32 @@ class Group:
     def signal_stop(self) -> bool:
         """Send the stop signal to each process that has no parent in the group, and return whether one was new.
 
-        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee.
+        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee. A
+        daemon's orphan gets it only once it has a handler, and otherwise has the grace period for its job.
         """
         found = process_table.inspect_all(process_table.tagged(self.tag))
         working = {pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS}
         tops = sorted(pid for pid in working - self._signalled if found[pid].parent not in found)
         own = {child.pid: number for child, number in zip(self.children, self._own_signals, strict=False)}
+        is_new = False
         for pid in tops:
             runs_crontabs = is_cron([found[pid].name])
+            if self._guards_jobs and pid != self.first.pid and not runs_crontabs:
+                if not _handles(pid, self._stop_signal):
+                    continue
+                self._has_signalled_orphan = True
             self._signalled.update([pid], process_table.descendants(pid) if runs_crontabs else ())
             signal_first_thread(pid, signal.SIGTERM if runs_crontabs else own.get(pid, self._stop_signal))
-        return bool(tops)
+            is_new = True
+        return is_new
+
+    def lost_job(self, failed_status: int) -> str:
+        """Return why a job may be lost, given `Report.failed_status`, or an empty string."""
+        if failed_status > 0:
+            return f"one of its processes has exited with status {failed_status}"
+        if failed_status and self._has_signalled_orphan:
+            return "a process below its shell has died of the stop signal"
+        return ""
 
     def failure(self, status: int | None, is_working: bool, is_stopping: bool, is_late: bool) -> str | None:
         """Return None while it goes on. Otherwise return why its end may have cost a job, or an empty string."""
@@ -82,12 +100,27 @@ class Group:
         process_table.kill_all(process_table.tagged(self.tag))
 
 
+def _status(process_id: int) -> str:
+    return Path(f"/proc/{process_id}/status").read_text(errors="replace")
+
+
+def _has_signal(status: str, mask: str, number: int) -> bool:
+    return bool(int(status.partition(f"\n{mask}:")[2].split()[0], 16) >> (number - 1) & 1)
+
+
+def _handles(process_id: int, number: int) -> bool:
+    """Return whether a process catches a signal, or blocks it in order to wait for it."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        status = _status(process_id)
+        return _has_signal(status, "SigCgt", number) or _has_signal(status, "SigBlk", number)
+    return False
+
+
 def signal_first_thread(process_id: int, number: int) -> None:
     """Signal a process's main thread, as Linux prefers. While that waits for its turn, kill(2) would pick another."""
     with suppress(FileNotFoundError, ProcessLookupError):
-        status = Path(f"/proc/{process_id}/status").read_text(errors="replace")
-        blocked = int(status.partition("\nSigBlk:")[2].split()[0], 16)
-        if blocked >> (number - 1) & 1 or "\nState:\tZ" in status:
+        status = _status(process_id)
+        if _has_signal(status, "SigBlk", number) or "\nState:\tZ" in status:
             os.kill(process_id, number)
         else:
             ctypes.CDLL(None).syscall(_SYS_TGKILL, process_id, process_id, int(number))

@@ -361,9 +361,8 @@ class KeptDaemon:
         status = first.wait() if report.state == ENDED else first.poll() if report.state == IDLE else None
         awaited = self._groups if is_stopping else [self._main]
         is_working = report.state != ENDED and (status is None or any(group.is_working for group in awaited))
-        if is_stopping and report.failed_status:
-            status = report.failed_status
-        return self._main.failure(status, is_working, is_stopping, self._supervisor.now_ns >= self._killed_at_ns)
+        failure = self._main.failure(status, is_working, is_stopping, self._supervisor.now_ns >= self._killed_at_ns)
+        return self._main.lost_job(report.failed_status) if failure == "" and is_stopping else failure
 
 
 def _holds_sqlite_lock(tag: int) -> bool:

@@ -49,7 +49,8 @@ class Report(NamedTuple):
     """When the next wait expires; `NEVER` if none will."""
     point_count: int
     failed_status: int
-    """The exit status of a process that has failed after a signal from the adapter, or else 0."""
+    """The exit status of a process that has failed after a signal from the adapter. Otherwise minus that signal,
+    if one that the adapter has not started has died of it. Otherwise 0."""
     has_watches: int
     """Whether a daemon uses inotify."""
 

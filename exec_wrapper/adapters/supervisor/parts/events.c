@@ -6,7 +6,7 @@
 
 static pid_t starting; /* It has attached itself, and needs no turn until it executes its program. */
 
-static int64_t failed_status; /* that of a process which has failed after a signal from the adapter */
+static int64_t failed_status; /* see Report.failed_status */
 
 /* A sender outside the daemon's namespace has no id. */
 static void note_sender(struct thread *one) {
@@ -17,7 +17,9 @@ static void note_sender(struct thread *one) {
 }
 
 static void note_exit(const struct thread *one, int code) {
-    if (one->given_signal && code && code != 128 + one->given_signal) failed_status = code;
+    if (!one->given_signal || !code) return;
+    if (code != 128 + one->given_signal) failed_status = code;
+    else if (!one->is_first && !failed_status) failed_status = -one->given_signal;
 }
 
 /* Returns the descriptor that a call reads or writes, or -1. */
@@ -74,7 +76,7 @@ static void on_exec(struct thread *one) {
     struct thread *former = (pid_t)former_id == one->id ? NULL : find_thread(former_id);
     if (former) forget_thread(former); /* It has taken the id of the first thread. */
     if (turn == (pid_t)former_id) turn = last_turn = one->id;
-    if (starting == one->id) starting = 0;
+    if (starting == one->id) starting = 0, one->is_first = true;
     one->is_waiting = one->is_expiring = one->is_in_call = one->is_held = one->is_suspended = one->is_rewound = false;
     one->poll_phase = NO_POLL, doubt_all();
     delete_timers(one->process, 1 << POSIX_TIMER, -1), forget_timer_files(one->process, -1);

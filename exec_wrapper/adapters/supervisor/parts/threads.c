@@ -37,6 +37,7 @@ struct thread {
     char *sets;           /* those that it has given to select() */
     uint64_t poll_mark;
     int call_file, runs_file, stat_file;
+    bool is_first;        /* The adapter has started it. */
     int given_signal;     /* the last that the adapter has sent to its process */
     struct program program; /* in the first thread of a process */
     bool renames_log;       /* see `is_older_log` */

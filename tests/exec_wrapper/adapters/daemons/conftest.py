@@ -13,7 +13,7 @@ import pytest
 
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Description, Process
-from exec_wrapper.protocol.operator_requests import JOB, RESTART_JOB, SERVER, OperatorRequest
+from exec_wrapper.protocol.operator_requests import JOB, RESTART, RESTART_JOB, RUN, SERVER, OperatorRequest
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.sql_servers import postgresql_server
@@ -160,6 +160,22 @@ def reply_to(cell: DaemonCell, payload: bytes) -> bytes:
 
 def order(cell: DaemonCell, action: str, job: str = SERVER) -> int:
     return int(reply_to(cell, OperatorRequest(JOB, job, [action] if action else []).encode()).split()[1])
+
+
+def pass_time(cell: DaemonCell, seconds: float) -> None:
+    """Order runs as the managers do."""
+    for _ in range(round(2 * seconds)):
+        cell.wait(0.5)
+        while order(cell, RUN) == 202:
+            pass
+
+
+def restart(cell: DaemonCell) -> int:
+    for _ in range(200):
+        if (status := order(cell, RESTART)) != 202:
+            break
+        pass_time(cell, 0.5)
+    return status
 
 
 def crashes(cell: DaemonCell) -> list[str]:

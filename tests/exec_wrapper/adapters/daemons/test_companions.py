@@ -2,9 +2,9 @@
 
 import pytest
 
-from exec_wrapper.protocol.operator_requests import RESTART, RUN
+from exec_wrapper.protocol.operator_requests import RESTART
 from exec_wrapper.protocol.wire import DAEMON_FAILING
-from tests.exec_wrapper.adapters.daemons.conftest import WORKER, DaemonCell, crashes, order
+from tests.exec_wrapper.adapters.daemons.conftest import WORKER, DaemonCell, crashes, order, pass_time, restart
 
 pytestmark = pytest.mark.slow
 
@@ -16,22 +16,6 @@ def begin(cell: DaemonCell, backend: str = "sqlite", command: list[str] = WORKER
     cell.keeps_server = True
     cell.begin(backend, command, **variables)
     cell.ask(f"remembered.update({NOTE})")
-
-
-def pass_time(cell: DaemonCell, seconds: float) -> None:
-    """Order runs as the managers do."""
-    for _ in range(round(2 * seconds)):
-        cell.wait(0.5)
-        while order(cell, RUN) == 202:
-            pass
-
-
-def restart(cell: DaemonCell) -> int:
-    for _ in range(200):
-        if (status := order(cell, RESTART)) != 202:
-            break
-        pass_time(cell, 0.5)
-    return status
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, CONTINUATION_PREFIX, DAEMON_FAILING
 from replica_manager.protocol.health import Kind
 from replica_manager.server.domains.service_watch import ServiceWatch
-from tests.exec_wrapper.adapters.daemons.conftest import HERE, WORKER, DaemonCell
+from tests.exec_wrapper.adapters.daemons.conftest import HERE, WORKER, DaemonCell, pass_time, restart
 from tests.exec_wrapper.adapters.outside.replicas import HOOK, LOOKUP, PAY, request
 from tests.tiers import long
 from tests.waiting import until
@@ -214,6 +214,26 @@ def test_a_worker_behind_a_shell_gets_the_stop_signal(cell: DaemonCell, line: st
     cell.wait(2)
     assert (cell.stop_daemons(), cell.rows()) == (200, ["None"])
     assert (cell.rows("lives"), cell.notices(BACKGROUND_SKIPPED)) == (["start", "stop"], [])
+
+
+@pytest.mark.parametrize("keeps_server", [long(False), True])
+@pytest.mark.parametrize(
+    ("job", "done", "alarm"),
+    [
+        ("time.sleep(5)", True, ""),
+        ("time.sleep(50)", False, "stop_grace_s"),
+        ("s.signal(15, lambda *_: (s.signal(15, s.SIG_DFL), s.raise_signal(15))); time.sleep(5)", False, "died of"),
+    ],
+)
+def test_the_job_of_a_shell_loop_ends_or_its_loss_is_reported(cell, keeps_server, job, done, alarm) -> None:
+    program = f"import os, time, signal as s; {job}; open(os.environ['DATA'] + '/done', 'w').close()"
+    cell.keeps_server = keeps_server
+    cell.begin(command=["sh", "-c", 'while :; do "$@"; sleep 600; done', "sh", WORKER[0], "-c", program], count=1)
+    cell.ask("0")
+    pass_time(cell, 2) if keeps_server else cell.wait(2)
+    assert (restart(cell) if keeps_server else cell.stop_daemons()) == (409 if alarm else 200)
+    assert cell.ask("(DATA / 'done').exists()") == done
+    assert [alarm in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True] * bool(alarm)
 
 
 def test_a_crash_during_a_stop_is_reported_through_a_shell(cell: DaemonCell) -> None:
