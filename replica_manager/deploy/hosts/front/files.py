@@ -43,6 +43,16 @@ _CLIENT_PROBES = (
     f"clitcpka-intvl {PROBE_INTERVAL_S}s",
     f"clitcpka-cnt {PROBES}",
 )
+_NO_STREAMS_FOR_HTTP_1_0 = (
+    "# A client with HTTP/1.0 would take a reply without a length for complete, even if it was cut off.",
+    "http-request set-var(txn.needs_length) bool(true) if HTTP_1.0 !{ method HEAD }",
+    "acl is_whole res.hdr(content-length) -m found",
+    "acl is_whole status 204 304",
+    (
+        "http-response return status 502 content-type text/plain string 'A streamed reply needs HTTP/1.1.'"
+        " if { var(txn.needs_length) -m found } !is_whole"
+    ),
+)
 
 
 class Ports(NamedTuple):
@@ -153,6 +163,7 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             f"{_bind(config.front, own, config.front.https_port)} {certificate.bind} alpn {protocols}",
             *_balancer(config),
             *_forwarding(config),
+            *(_NO_STREAMS_FOR_HTTP_1_0 if has_streams else ()),
             f"use_backend peers if !{has_proxy} {has_peer}",
             "default_backend proxy",
         ],

@@ -356,3 +356,9 @@ def test_haproxy_lets_both_sides_notice_the_end_of_a_stream(tmp_path: Path, monk
             assert poll.recv(65536).startswith(b"GET /poll ")
         with contextlib.suppress(ConnectionResetError):
             assert poll.recv(1) == b""
+        for header, status in ((b"Content-Length: 4", b"200"), (b"Connection: close", b"502")):
+            old = socket.create_connection(("127.0.0.1", config.front.https_port))
+            with client.wrap_socket(old, server_hostname="localhost") as browser:
+                browser.sendall(b"GET /export HTTP/1.0\r\nHost: shop.test\r\n\r\n")
+                stack.enter_context(proxy.accept()[0]).sendall(b"HTTP/1.1 200 OK\r\n%b\r\n\r\nhalf" % header)
+                assert browser.recv(65536).split()[1] == status
