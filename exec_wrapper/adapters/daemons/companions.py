@@ -26,6 +26,8 @@ class Companions:
         self._groups: dict[str, Group] = {}
         self._killed_at_us: dict[str, int] = {}
         """The end of the grace period, for each that has got its stop signal."""
+        self._signal_status = 0
+        """A negative `Report.failed_status` during this stop. The supervisor does not say whose process it was."""
 
     @property
     def due_us(self) -> int:
@@ -82,6 +84,9 @@ class Companions:
             if failure is None:
                 continue
             failed_status = self._server.remove(self._groups.pop(name))
-            failure = failure or group.lost_job(failed_status)
+            self._signal_status = min(self._signal_status, failed_status)
+            failure = failure or group.lost_job(failed_status or self._signal_status)
             self._killed_at_us.pop(name, None)
             self._lives[name] = self._daemons.ended(name, life, time_us, failure)
+        if not self.are_stopping:
+            self._signal_status = 0

@@ -4,11 +4,13 @@ import ctypes
 import os
 import signal
 import subprocess
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
+from exec_wrapper.adapters.container.server import listeners
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, SHELLS, is_cron
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.protocol.description import Process
 
@@ -26,10 +28,11 @@ class Group:
         self._stop_signal = signal.Signals[spec.stop_signal]
         self._own_signals = [signal.Signals[member.stop_signal] for member in members]
         self._detaches = detaches
-        self._guards_jobs = not (members or detaches)
-        """Whether a process that has lost its parent may be in the middle of a job, as below a shell's loop."""
+        self._is_daemon = not (members or detaches)
+        self._jobs: set[int] = set()
+        """The processes that were below a shell when that got the stop signal, other than the kept server."""
         self._signalled: set[int] = set()
-        self._has_signalled_orphan = False
+        self._has_signalled_job = False
 
     @property
     def first(self) -> "subprocess.Popen[bytes]":
@@ -49,30 +52,46 @@ class Group:
     def signal_stop(self) -> bool:
         """Send the stop signal to each process that has no parent in the group, and return whether one was new.
 
-        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee. A
-        daemon's orphan gets it only once it has a handler, and otherwise has the grace period for its job.
+        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee. The job
+        of a shell gets it only once it has a handler, and otherwise has the grace period to finish.
         """
         found = process_table.inspect_all(process_table.tagged(self.tag))
         working = {pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS}
-        tops = sorted(pid for pid in working - self._signalled if found[pid].parent not in found)
-        own = {child.pid: number for child, number in zip(self.children, self._own_signals, strict=False)}
+        tops = deque(sorted(pid for pid in working if found[pid].parent not in found))
         is_new = False
-        for pid in tops:
-            runs_crontabs = is_cron([found[pid].name])
-            if self._guards_jobs and pid != self.first.pid and not runs_crontabs:
-                if not _handles(pid, self._stop_signal):
-                    continue
-                self._has_signalled_orphan = True
-            self._signalled.update([pid], process_table.descendants(pid) if runs_crontabs else ())
-            signal_first_thread(pid, signal.SIGTERM if runs_crontabs else own.get(pid, self._stop_signal))
-            is_new = True
+        while tops:
+            pid = tops.popleft()
+            if pid in self._signalled:
+                continue
+            name = found[pid].name
+            is_job = pid in self._jobs and not is_cron([name])
+            if not is_job or _handles(pid, self._stop_signal):
+                self._signal(pid, name)
+                self._has_signalled_job |= is_job
+                is_new = True
+            elif name in SHELLS:  # A script may finish its steps, but a worker that it runs must stop.
+                below = sorted(child for child in working if found[child].parent == pid)
+                self._jobs.update(below)
+                tops += below
         return is_new
+
+    def _signal(self, pid: int, name: str) -> None:
+        own = {child.pid: number for child, number in zip(self.children, self._own_signals, strict=False)}
+        number = own.get(pid, self._stop_signal)
+        self._signalled.add(pid)
+        if is_cron([name]):
+            self._signalled.update(process_table.descendants(pid))
+            number = signal.SIGTERM
+        elif self._is_daemon or (pid not in own and name in SHELLS):
+            below = process_table.descendants(pid)
+            self._jobs.update(below if self._is_daemon or not listeners(below) else ())
+        signal_first_thread(pid, number)
 
     def lost_job(self, failed_status: int) -> str:
         """Return why a job may be lost, given `Report.failed_status`, or an empty string."""
         if failed_status > 0:
             return f"one of its processes has exited with status {failed_status}"
-        if failed_status and self._has_signalled_orphan:
+        if failed_status and self._has_signalled_job:
             return "a process below its shell has died of the stop signal"
         return ""
 

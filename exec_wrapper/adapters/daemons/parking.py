@@ -27,7 +27,7 @@ LASTING_S = 3.0
 """A process that ends within this time after the server has started is no daemon."""
 _CRON = re.compile(r"(^|[/ ])(crond?|dcron|fcron|supercronic|go-crond|yacron|busybox)( |$)")
 IDLE_PROGRAMS = frozenset(["sleep", "tail", "cat", "tee", "s6-pause", "s6-log", "svlogd", "logger"])
-_SHELLS = frozenset(["sh", "bash", "dash", "ash"])
+SHELLS = frozenset(["sh", "bash", "dash", "ash"])
 _WATCHERS = frozenset(["s6-supervise", "runsv", "supervise"])
 _LOOP = re.compile(r"\b(while|until|for|sleep)\b")
 # Words of a command line that are too general to name a daemon.
@@ -243,7 +243,7 @@ def _is_paired(paths: dict[str, str]) -> bool:
 
 
 def _is_shell(command: list[str]) -> bool:
-    return os.path.basename(command[0]).lstrip("-") in _SHELLS
+    return os.path.basename(command[0]).lstrip("-") in SHELLS
 
 
 def _is_one_line(command: list[str]) -> bool:

@@ -16,10 +16,11 @@ static void note_sender(struct thread *one) {
         first->given_signal = info.si_signo;
 }
 
-static void note_exit(const struct thread *one, int code) {
+static void note_exit(const struct thread *one, bool is_killed, int status) {
+    int code = is_killed ? 128 + status : status;
     if (!one->given_signal || !code) return;
     if (code != 128 + one->given_signal) failed_status = code;
-    else if (!one->is_first && !failed_status) failed_status = -one->given_signal;
+    else if (is_killed && !one->is_first && !failed_status) failed_status = -one->given_signal;
 }
 
 /* Returns the descriptor that a call reads or writes, or -1. */
@@ -114,7 +115,7 @@ static bool handle_event(idtype_t choice, pid_t id, int kinds) {
     bool has_stopped = info.si_code == CLD_TRAPPED || info.si_code == CLD_STOPPED;
     struct thread *one = has_stopped ? thread_of(id, true) : find_thread(id);
     if (one && has_stopped) return one->is_hot = true, on_stop(one, info.si_status >> 8, info.si_status & 0xff), true;
-    if (one) note_exit(one, info.si_code == CLD_EXITED ? info.si_status : 128 + info.si_status), forget_thread(one);
+    if (one) note_exit(one, info.si_code != CLD_EXITED, info.si_status), forget_thread(one);
     delete_timers(id, 1 << ALARM | 1 << POSIX_TIMER, -1), forget_timer_files(id, -1);
     return true;
 }

@@ -207,7 +207,9 @@ def test_a_job_ends_within_the_grace_or_its_loss_is_reported(cell: DaemonCell, g
     assert ["within stop_grace_s" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True] * is_lost
 
 
-@pytest.mark.parametrize("line", ['"$@" && true', '"$@" | tee', '"$@" & trap "kill $!; wait" TERM; wait'])
+@pytest.mark.parametrize(
+    "line", ['"$@" && true', '"$@" | tee', '"$@" & trap "kill $!; wait" TERM; wait', '("$@"; true); true']
+)
 def test_a_worker_behind_a_shell_gets_the_stop_signal(cell: DaemonCell, line: str) -> None:
     cell.begin(command=["sh", "-c", line, "sh", *WORKER], count=1)
     cell.queue("time.sleep(8) or print('a line', flush=True)")
