@@ -40,6 +40,11 @@ TRY_TOKEN = 2**64 - 7
 """A wrapper that supports `Try` and `Stage` answers a `Ping` with this token by `Triable`. Any other answers `Pong`."""
 TRY_IN_ORDER_TOKEN = 2**64 - 8
 """Like `TRY_TOKEN`, for a manager that tries every request after the cursor, in order. Requests need no label then."""
+CLOSE_TOKEN = 2**64 - 9
+"""A `Ping` with this token follows a sync, and the domain is stopped after the `Pong`.
+
+Before it answers, a wrapper may put its disk into a state from which the next start is quick. It gets no further frame.
+"""
 OVERLAY_UPDATES_MAX, OVERLAY_BYTES_MAX = 1 << 18, 1 << 30
 """The limits of the non-empty updates that were tried or staged, and that the cursor has not yet passed."""
 SCRUB = "scrub"

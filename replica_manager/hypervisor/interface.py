@@ -47,6 +47,8 @@ class DomainSpec:
     """Keep the existing disk, as in a restart of the cell. Otherwise anything at `disk_path` is replaced."""
     lanes: int = 1
     """How many reads the wrapper may execute at the same time. It finds the number in `$SPARE_LANES`."""
+    is_updater: bool = False
+    """Whether it only maintains a clean disk, and so needs no application. Its wrapper finds `$SPARE_UPDATER` set."""
     has_common_processor: bool = True
     """Whether a virtual machine gets the model of `system.processor`; see `manifest.COMMON_PROCESSOR`."""
 
