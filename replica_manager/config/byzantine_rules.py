@@ -35,7 +35,7 @@ UNUSED_KEYS: Mapping[str, str] = {
     "service": "record",
     "drills": "enabled probe_path",
     "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms backlog_bytes_max",
-    "recovery": "resilient_every proving_votes scrub_pause_ms",
+    "recovery": "resilient_every proving_votes scrub_pause_ms clean_disk_bytes_min clean_disk_updates_max",
     "limits": "lag_requests_max lag_bytes_max client_table_entries_max open_requests_max own_entries_max "
     "connections_max",
     "timeouts": "crash_ms lag_ms fence_ms fence_delay_ms stall_max_ms progress_ms unanswered_ms",

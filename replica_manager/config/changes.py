@@ -16,6 +16,7 @@ RELOADED = frozenset(
         "cell.held_requests",
         *("recovery.interval_s", "recovery.updates", "recovery.resilient_every"),
         *("recovery.scrub_interval_s", "recovery.scrub_pause_ms", "recovery.host_interval_s"),
+        *("recovery.clean_disk_bytes_min", "recovery.clean_disk_updates_max"),
         "standby.lag_alarm_s",
         *("timeouts.maintenance_ms", "timeouts.unanswered_ms", "timeouts.slow_request_ms"),
         *("updates.refresh_updates_max", "updates.refresh_bytes_max"),

@@ -475,6 +475,11 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     resilient_every: Count = 10
     """One in this many recoveries is resilient: it compares the snapshots of the active replicas too, and not only
     those of the passive ones."""
+    clean_disk_bytes_min: Span = 16 * 1024 * 1024
+    """In mode `spare`: from this size of the service's snapshot on, each server keeps two clean disks, and a fresh
+    domain starts on a copy of one instead of loading a snapshot. 0 disables them."""
+    clean_disk_updates_max: Count = 5000
+    """A clean disk is brought up to date when it lacks this many updates, or 32 MiB of them. That takes a boot."""
     proving_votes: Count = 100
     """Number of votes that a domain on a new image must cast for stable results before the roll-out accepts the image
     on its server."""

@@ -4,6 +4,8 @@ from replica_manager.core.admission.admission import Admission
 from replica_manager.core.admission.gate import GateSettings, IntakeGate, LargeRequests
 from replica_manager.core.cell.entries import CellEntry, encode_entry
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import REBUILD
+from replica_manager.core.clean_disks.upkeep import CleanDisks
 from replica_manager.core.domain_answers import DomainAnswers
 from replica_manager.core.execution.backlog import Backlog
 from replica_manager.core.execution.feed import Feed
@@ -141,7 +143,10 @@ class Components:
         self.board = CheckpointBoard()
         self.export = Export(server, settings.repair, cell, buffer)
         self.need = FreshNeed(server, settings.repair, cell, feeds, buffer)
-        self.booting = Booting(server, settings.repair, cell, feeds, self.need)
+        rebuild = Export(server, settings.repair, cell, buffer, REBUILD)
+        self.exports = (self.export, rebuild)
+        self.clean_disks = CleanDisks(server, settings.clean_disks, cell, buffer, self.need, rebuild, self.emit)
+        self.booting = Booting(server, settings.repair, cell, feeds, self.need, self.clean_disks.choose)
         self.repair = Repair(server, settings.repair, cell, feeds, buffer, self.need, self.booting)
         self.resumption = Resumption(
             server,
@@ -235,8 +240,9 @@ class Components:
             self.voter,
             self.board,
             self.repair,
-            self.export,
+            self.exports,
             self.rest,
+            self.clean_disks.note_size,
             self.faults.clock.note_work,
             self.read_execution if settings.asks_for_reads else None,
         )
@@ -308,6 +314,7 @@ class VoteHandler:
         reply, update = record.values[record.stable_digest]
         if update:
             core.recovery.on_update()
+            core.clean_disks.on_update(len(update))
         if record.failure is not None:
             core.admission.on_failed(core.output, record, record.failure)
             return

@@ -67,8 +67,9 @@ class DomainAnswers:
         voter: Voter,
         board: CheckpointBoard,
         repair: Repair,
-        export: Export,
+        exports: Sequence[Export],
         rest: StateRest,
+        on_snapshot_size: Callable[[int], None],
         on_worked: Callable[[int], None],
         reads: ReadExecution | None,
     ) -> None:
@@ -77,7 +78,8 @@ class DomainAnswers:
         self._reads = reads
         self._cell = cell
         self._repair = repair
-        self._export = export
+        self._exports = exports
+        self._on_snapshot_size = on_snapshot_size
         self._rest = rest
         self._feeds = feeds
         self._requests = requests
@@ -201,6 +203,7 @@ class DomainAnswers:
             return
         del self._readers[feed.domain]
         feed.on_snapshot_sent(part.point)
+        self._on_snapshot_size(reader.byte_count)
         output.events.append(NamedEvent("state_given", {"domain": feed.domain, "point": part.point}))
         self._report_state(feed.domain, reader, output)
 
@@ -231,7 +234,8 @@ class DomainAnswers:
         if reader.is_complete and self._board.report(domain, report.point, report.content_digest):
             self._completed_points.append(report.point)
         self._repair.on_state_digests(report, output)
-        self._export.on_state_digests(report, output)
+        for export in self._exports:
+            export.on_state_digests(report, output)
 
     def note_state(self, report: StateDigests) -> None:
         """Record the part digests that a local or remote domain has produced."""

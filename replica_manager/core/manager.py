@@ -23,6 +23,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.transitions.images import awaits_images
+from replica_manager.core.clean_disks.records import CleanDisk
 from replica_manager.core.components import Components
 from replica_manager.core.execution.evidence import Kept
 from replica_manager.core.execution.feed import Feed
@@ -123,6 +124,8 @@ class ManagerCore:
         """What each local domain was sent, and what it has answered."""
         self.scrub = parts.scrub
         """See `protocol.scrubs.Scrubbing`."""
+        self.clean_disks = parts.clean_disks
+        """The shell reports to it directly, except for the snapshot of a rebuild."""
         self.domain_handler = DomainHandler(parts)
         self.entry_handler = EntryHandler(parts, self.domain_handler)
         self.peer_handler = PeerHandler(parts, self.domain_handler)
@@ -138,6 +141,7 @@ class ManagerCore:
         parts = self.parts
         self.settings = parts.settings = settings
         parts.recovery.reconfigure(settings.recovery)
+        parts.clean_disks.settings = settings.clean_disks
         parts.need.reconfigure(settings.repair)
         parts.booting.reconfigure(settings.repair)
         for feed in self.feeds.values():
@@ -310,6 +314,14 @@ class ManagerCore:
         """Abort an export whose result is no longer wanted. It may have ended already."""
         self.parts.export.abort(token, self.parts.output)
 
+    def on_rebuild_frame(self, frame: Pong | StateSet, byte_count: int) -> None:
+        """See `CleanDisks.on_frame`."""
+        self.clean_disks.on_frame(frame, byte_count, self.parts.output)
+
+    def abort_rebuild(self, reason: str) -> None:
+        """The snapshot in `CoreOutput.rebuild` has failed, or cannot be stored."""
+        self.clean_disks.on_snapshot_failed(reason, self.parts.output)
+
     def on_disk_deleted(self, domain: DomainId) -> None:
         """The disk of a retired domain was deleted, possibly by force. The log is no longer kept for it."""
         self.command_handler.on_disk_deleted(domain)
@@ -439,13 +451,17 @@ class ManagerCore:
                 parts.auto_resolver.on_timer(now_ms, parts.reboot.failed_count, parts.output)
             parts.recovery.on_timer(now_ms, parts.output)
             parts.roll_out.on_timer(now_ms, parts.output)
-            parts.export.on_timer(now_ms, parts.output)
+            for export in parts.exports:
+                export.on_timer(now_ms, parts.output)
             parts.scrub.on_timer(now_ms)
             parts.lag_monitor.on_timer(now_ms, parts.retention.stable_request, parts.output)
         parts.answers.tell_states(parts.output)
         if parts.need.is_joining:
             parts.resumption.maybe_begin(parts.output)
         parts.repair.on_timer(now_ms, parts.output)
+        if parts.membership.member_state is MemberState.SERVING:
+            parts.clean_disks.on_timer(now_ms, parts.output)  # after the repair, which may have waited for a disk
+            parts.recovery.rebuild_period_ms = parts.clean_disks.period_ms if parts.clean_disks.stock.disks else 0
         parts.membership.on_timer(now_ms, parts.output)
         for domain, reason in parts.watch.on_timer(now_ms, parts.faults.clock.limit_ms, parts.output):
             self.domain_handler.on_gone(domain, reason, now_ms)
@@ -723,6 +739,13 @@ class ManagerCore:
         """Return the domain whose disk one in `CoreOutput.boots` must take over; None if it boots a clean image."""
         fresh = self.parts.need.fresh
         return DomainId(fresh.former) if fresh is not None and fresh.name == domain and fresh.former else None
+
+    def clean_disk_of(self, domain: DomainId) -> CleanDisk | None:
+        """Return the disk on a copy of which a domain in `CoreOutput.boots` starts; None if it is no clone.
+
+        The caller applies the stable updates up to the cursor of its feed, and only then reports its Hello.
+        """
+        return self.clean_disks.cloned if domain == self.fresh_domain else None
 
     @property
     def filling(self) -> Filling | None:

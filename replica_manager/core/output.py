@@ -6,7 +6,9 @@ from typing import Any, NamedTuple
 from exec_wrapper.protocol.wire import StatePart, ToWrapper
 from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
 from replica_manager.core.cell.entries import CellEntry
+from replica_manager.core.clean_disks.records import Job
 from replica_manager.core.execution.power import PowerAction
+from replica_manager.core.execution.update_buffer import Batch
 from replica_manager.core.named_events import NamedEvent
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import ManagerMessage
@@ -82,6 +84,11 @@ class CoreOutput:
     """Stored parts to read. Each is passed to `on_part`, or sent as a `Part` to the server that requested it."""
     export: list[ToWrapper | ExportFailed]
     """Frames for the export file, the same that a fresh domain would receive. The file answers by `on_export_frame`."""
+    rebuild: list[ToWrapper | ExportFailed]
+    """The same for the snapshot from which clean disks are built. The shell answers by `on_rebuild_frame`."""
+    clean_disks: list[Job]
+    fetched: list[tuple[int, Batch]]
+    """Stable updates that this server has missed, each batch with its first position. Its clean disks need them."""
     points_ended: list[int]
     """Snapshot positions whose stored parts can be deleted."""
     boots: list[FreshBoot]
@@ -119,6 +126,9 @@ class CoreOutput:
         self.parts = []
         self.parts_wanted = []
         self.export = []
+        self.rebuild = []
+        self.clean_disks = []
+        self.fetched = []
         self.points_ended = []
         self.boots = []
         self.boots_from_disk = []
@@ -141,4 +151,5 @@ class CoreOutput:
         )
         transfers = self.points or self.parts or self.parts_wanted or self.export or self.points_ended
         domains = self.power or self.boots or self.boots_from_disk or self.joins_with is not None
-        return bool(self.events or self.resolved or is_moving or transfers or domains)
+        disks = self.rebuild or self.clean_disks or self.fetched
+        return bool(self.events or self.resolved or is_moving or transfers or domains or disks)

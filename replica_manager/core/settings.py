@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from replica_manager.core.clean_disks.records import CleanDiskSettings
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.execution.retention import RECORDS_KEPT
@@ -65,6 +66,7 @@ class CoreSettings:
     records_kept: int = RECORDS_KEPT
     backlog: SpoolSettings = field(default_factory=lambda: SpoolSettings(disk_bytes_max=0))
     """Limits of the updates that are kept for absent servers. Without disk space, this server does not resume."""
+    clean_disks: CleanDiskSettings = field(default_factory=CleanDiskSettings)
     has_several_images: bool = False
     """Whether the cell file names several images. A new cell then takes requests only once it knows who runs which."""
     has_second_image: bool = False

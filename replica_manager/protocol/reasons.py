@@ -62,6 +62,9 @@ EXECUTED_SKIPPED = _reason(
     "it was handed request {sequence}, which was skipped",
     "it may have executed request {sequence}, which was later skipped",
 )
+CLONED = _reason("cloned", "started on a copy of a clean disk")
+SHARES_ORIGIN = _reason("shares its origin", "the other domain of its server started from the same clean disk")
+STATE_DIFFERS = _reason("its state at {point} differs")
 RESUMING = _reason("resumes with the disk of {domain}")
 RESUMPTION_REVOKED = _reason("its server may no longer resume with its former disks")
 RESUMPTION_FAILED = _reason("it could not resume: {text}")

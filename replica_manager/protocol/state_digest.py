@@ -34,6 +34,7 @@ class StateReader:
         self.point = point
         self.part_digests: list[bytes] = []
         self.is_complete = False
+        self.byte_count = 0
         self._content = sha256()
 
     @property
@@ -56,4 +57,5 @@ class StateReader:
         self.part_digests.append(part_digest(part.point, part.index, part.is_last, part.data))
         self._content.update(len(part.data).to_bytes(8))
         self._content.update(part.data)
+        self.byte_count += len(part.data)
         self.is_complete = part.is_last

@@ -27,6 +27,7 @@ Never: guesses the meaning of a newer version.
 | 7 | unreleased | the entry `VersionForced`, which only a cell below version 6 gets |
 | 7 | unreleased | a recovery is incomplete without a server that is out of the cell |
 | 7 | unreleased | a roll-out can rely on a second active domain instead of a passive replica |
+| 7 | unreleased | the entry `Cloned`; clones of one clean disk count as one; snapshots for rebuilds |
 
 Version 7 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -106,5 +107,9 @@ ABSENT_FROM_RECOVERY_SINCE = 7
 
 ACTIVE_FALLBACK_SINCE = 7
 """The first protocol version in which a roll-out goes on while all domains of a server are active."""
+
+CLONES_SINCE = 7
+"""The first protocol version in which a fresh domain may start on a copy of a clean disk."""
+
 FIRST_VERSION_OF_SETTLEMENT = 3
 """The first protocol version that has best-effort determinism."""

@@ -37,6 +37,8 @@ from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.server.checked_intake import CheckedIntake
+from replica_manager.server.clean_disks.shell import CleanDiskShell, DiskHost
+from replica_manager.server.clean_disks.updater import Updater
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.endpoints import open_endpoints
@@ -75,7 +77,7 @@ from replica_manager.server.settings import background_weight, core_settings
 from replica_manager.server.stopping import stop_as_planned
 from replica_manager.server.storage.archive_feed import ArchiveFeed
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
-from replica_manager.server.storage.member_log import put_import
+from replica_manager.server.storage.member_log import put_history, put_import, read_history
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.startup import ServerLog
@@ -136,6 +138,7 @@ class ServerAssembly:
         self._import: StateImport | None = None
         self._fencing: Fencing | None = None
         self._archive_feed: ArchiveFeed | None = None
+        self._clean_disks: CleanDiskShell | None = None
         self._outage: OutageWatch | None = None
         self.lifecycle = Lifecycle(self.record, self._options.former_incarnation)
         self._log = ServerLog(
@@ -169,6 +172,7 @@ class ServerAssembly:
         self._listeners = self._make_listeners()
         self.lifecycle.spawn(self._listeners.watch_certificate())
         self._log.open(self._spool.new_buffer)
+        self._history = read_history(self._log.storage)
         # The audit log opens before the server is created, so that it closes later and its closing record is the last.
         own = MemberId.server(self._id)
         self._audit = open_audit_log(self._config, own, self._clock.wall_us, self.events.report, self._stack)
@@ -311,10 +315,14 @@ class ServerAssembly:
             self._recorder.record(record)
         if self._archive_feed is not None:
             self._archive_feed.on_prefix(record)
+        if self._clean_disks is not None and self._clean_disks.updates is not None:
+            self._clean_disks.updates.feed.on_prefix(record)
 
     def _before_skip(self, prefix: int) -> None:
         if self._archive_feed is not None:
             self._archive_feed.before_skip(prefix)
+        if self._clean_disks is not None and self._clean_disks.updates is not None:
+            self._clean_disks.updates.feed.before_skip(prefix)
 
     def _open_archive(self, core: ManagerCore) -> StandbySource:
         def feed(archive: UpdateArchive | None) -> None:
@@ -463,6 +471,7 @@ class ServerAssembly:
         self._stack.callback(file.close)
         state = await asyncio.to_thread(file.verify)
         require_fit(state, file.name, self._config, self._clock.wall_us(), imported.digest)
+        self.server.core.clean_disks.note_size(file.size)
         first, timeout_s = list(self.server.core.feeds), self._config.timeouts.state_ms / 1000
         self._log.marks.begin_import()
         connect = wrapper_connector(self._config, self._spool.new_buffer, self.server.service_watch)
@@ -499,18 +508,32 @@ class ServerAssembly:
         if self._log.imported is not None:
             connect = expecting_import(connect, *self._log.imported, config.timeouts.state_ms / 1000)
         unapplied = CellPaths.of(config).state("server", self._id) / UNAPPLIED_FILE
+        updater = Updater(self._id, self.server)
         self.domains: LocalDomains = LocalDomains(
             hypervisor,
-            connect,
-            self.server,
+            lambda *arguments: clean_disks.connect_clone(connect, *arguments),
+            updater,
             lambda: background_weight(config, self.server.core),
             boot_s,
             unapplied,
             releases_memory=config.hypervisor.passive_memory == "release",
         )
+        host = DiskHost(self.domains, self._specs, updater, self._write_history, self.server.touch)
+        self._clean_disks = clean_disks = CleanDiskShell(config, self.server.core, host)
+        self.server.on_disk_work = clean_disks.carry_out
         self._provisioner: Provisioner = Provisioner(
-            self.server.core, self.domains, self._specs, storage, self._set_aside, self._log
+            self.server.core, self.domains, self._specs, storage, self._set_aside, self._log, clean_disks.copy
         )
+        self._open_clean_disks(clean_disks)
+
+    def _open_clean_disks(self, clean_disks: CleanDiskShell) -> None:
+        log = self._log
+        history = None if log.member_state is MemberState.LEARNING else self._history
+        clean_disks.open(history, is_doubtful=log.has_loss or log.marks.has_doubtful_disks)
+        self._stack.push_async_callback(clean_disks.close)
+
+    def _write_history(self, name: str) -> None:
+        self.driver.write_application((put_history(name),), lambda: None)
 
     def _on_acceleration(self, choice: AccelerationChoice) -> None:
         self.events.record("acceleration_chosen", **asdict(choice), is_fallback=choice.is_fallback)
@@ -588,6 +611,8 @@ class ServerAssembly:
             self.lifecycle.repeat(OBSERVE_INTERVAL_S, self._observe)
             self.lifecycle.repeat(STATE_INTERVAL_S, partial(StateWatch(self.events.record).note, self.server))
             self.lifecycle.repeat(OBSERVE_INTERVAL_S, self._set_aside.sweep)
+            if self._clean_disks is not None:
+                self._clean_disks.begin(self.lifecycle)
             self.lifecycle.repeat(MAINTENANCE_S, partial(self._maintenance.look, lambda: is_back(self.server.facts)))
             self._make_fencing()
             self._watch_for_outage()

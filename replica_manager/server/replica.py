@@ -136,6 +136,8 @@ class ReplicaServer:
             events.record, self.halt_roll_out, losses_file=losses_file, on_starting=core.on_domain_starting
         )
         self._is_halted = False
+        self.on_disk_work: Callable[[CoreOutput], None] = lambda _output: None
+        """Carries out what concerns the clean disks."""
         self.last_refresh: Refresh | None = None
         self.refresh_count = 0
 
@@ -296,6 +298,10 @@ class ReplicaServer:
         if self._flush_handle is None and not self._is_halted and not self.driver.will_flush:
             self._flush_handle = self._loop.call_soon(self._flush)
 
+    def touch(self) -> None:
+        """Have the core's output carried out soon, after an input that did not pass through this object."""
+        self._touch()
+
     def flush(self) -> None:
         """Carry out the core's pending output now, and send all queued messages.
 
@@ -347,6 +353,7 @@ class ReplicaServer:
             self._checkpoints.finish(point, self.recorder)
         self._repairs.carry_out(output)
         self.exports.take(output.export)
+        self.on_disk_work(output)
         self._move(output)
         for resolved in output.resolved:
             self._finish_resolution(resolved)

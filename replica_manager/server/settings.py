@@ -7,6 +7,7 @@ import msgspec
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.entries import Fragment, Request, decode_entry, encode_entry
 from replica_manager.core.cell.recoveries import BOOTS_MAX
+from replica_manager.core.clean_disks.records import CleanDiskSettings
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings
@@ -79,6 +80,11 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
             extra_active=mode.extra_active(config.cell.extra_active),
         ),
         recovery=_recovery_settings(config),
+        clean_disks=CleanDiskSettings(
+            config.recovery.clean_disk_bytes_min,
+            config.recovery.clean_disk_updates_max,
+            interval_ms=1000 * config.recovery.interval_s or CleanDiskSettings().interval_ms,
+        ),
         disputes=DisputeSettings(timeouts.stall_max_ms, 1000 * config.recovery.dissent_interval_s),
         asks_for_reads=True,
         has_several_images=mode.has_passive_replicas and all(images.values()) and len({*chain(*images.values())}) > 1,

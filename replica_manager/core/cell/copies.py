@@ -13,6 +13,7 @@ Source: docs/internals/decisions.md, 0030.
 """
 
 from replica_manager.core.cell.state import CellState
+from replica_manager.protocol.identifiers import generation_of
 from replica_manager.protocol.reasons import DAMAGED_PREFIX, PROVEN_FAULTY_PREFIX
 from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.protocol.version import SCRUBS_SINCE
@@ -23,6 +24,19 @@ def copies(cell: CellState) -> tuple[DomainRecord, ...]:
     return cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
 
 
+def distinct_copies(cell: CellState, role: Role | None = None) -> tuple[DomainRecord, ...]:
+    """Return the copies, or those in `role`, with only one of the clones of each clean disk (C2).
+
+    That is an unsuspected one if possible, and then the newest.
+    """
+    found = copies(cell)
+    if cell.table.origins:
+        ranked = sorted(found, key=lambda record: (not record.suspicion, generation_of(record.domain)))
+        chosen = {cell.table.source_of(record.domain): record for record in ranked}.values()
+        found = tuple(record for record in found if record in chosen)
+    return found if role is None else tuple(record for record in found if record.role is role)
+
+
 def is_damaged(record: DomainRecord) -> bool:
     """Whether a scrub or checkpoint has found damage in a domain."""
     return record.suspicion.startswith(DAMAGED_PREFIX)
@@ -30,7 +44,7 @@ def is_damaged(record: DomainRecord) -> bool:
 
 def sound_count(cell: CellState) -> int:
     """Return how many domains hold the state and are not known to be damaged."""
-    return sum(not is_damaged(record) for record in copies(cell))
+    return sum(not is_damaged(record) for record in distinct_copies(cell))
 
 
 def copies_needed(cell: CellState) -> int:
@@ -47,7 +61,7 @@ def has_enough_copies(cell: CellState) -> bool:
 
 def has_enough_without(cell: CellState, server: int) -> bool:
     """Whether the other servers have enough domains to answer after `server` has left."""
-    return sum(record.server != server for record in copies(cell)) >= threshold_after_departure(cell)
+    return sum(record.server != server for record in distinct_copies(cell)) >= threshold_after_departure(cell)
 
 
 def threshold_after_departure(cell: CellState) -> int:

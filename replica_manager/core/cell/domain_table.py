@@ -73,6 +73,8 @@ class DomainTable:
     def __init__(self, servers: Iterable[int], roles: Sequence[Role] = (Role.ACTIVE, Role.PASSIVE)) -> None:
         """Create the table of a new cell: each server has one domain in each of `roles`."""
         self.records = DomainRecords()
+        self.origins: dict[DomainId, str] = {}
+        """For each clone among the records: the clean disk of its server on a copy of which it has started."""
         self.next_generation: dict[int, int] = {}
         for server in servers:
             self.next_generation[server] = len(roles) + 1
@@ -95,6 +97,17 @@ class DomainTable:
         """Return a domain's record; None if it is unknown or retired."""
         record = self.records.get(DomainId(domain))
         return None if record is None or record.role is Role.RETIRED else record
+
+    def source_of(self, domain: DomainId) -> tuple[int, str]:
+        """Return a value that is equal only for twins, which are clones of one clean disk."""
+        return server_of(domain), self.origins.get(domain, domain)
+
+    def without_twins(self, votes: dict[DomainId, bytes]) -> dict[DomainId, bytes]:
+        """Return the votes that count if twins are one voter (C2). The oldest twin speaks for all."""
+        if not self.origins:
+            return votes
+        oldest = {self.source_of(domain): domain for domain in sorted(votes, key=generation_of, reverse=True)}
+        return {domain: vote for domain, vote in votes.items() if domain in oldest.values()}
 
     def may_begin(self, domains: Iterable[str]) -> bool:
         """Whether these can be the fresh domains of a repair: distinct, on one server, and each starting or unused."""
@@ -235,6 +248,7 @@ class DomainTable:
             for record in gone[:-RETIRED_KEPT]:
                 if record.since < stable_all and record.domain not in kept:
                     del self.records[record.domain]
+                    self.origins.pop(record.domain, None)
 
     # -- encoding ----------------------------------------------------------------------------------------------
 

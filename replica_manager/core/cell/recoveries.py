@@ -3,7 +3,7 @@
 A recovery has three stages:
 
 1. Each server in turn boots a fresh domain, its *next generation*.
-2. All next generations load the snapshot from one position.
+2. All next generations load the snapshot from one position, except the clones of a clean disk.
 3. On one server after another, the passive replica becomes active, the next generation becomes passive, and the
    previously active domain is retired.
 
@@ -102,9 +102,9 @@ class Recovery:
     @property
     def stage(self) -> str:
         """The current stage, for status output."""
-        if not self.point:
-            return "booting"
-        return "filling" if any(not renewal.is_filled for renewal in self.renewals) else "switching"
+        if all(renewal.is_filled for renewal in self.renewals):
+            return "switching"
+        return "filling" if self.point else "booting"
 
     def skip_server(self, renewal: Renewal, reason: str) -> None:
         """Continue the recovery without a server."""
@@ -163,7 +163,7 @@ class Recoveries:
         if current.point or current.place or renewal.boots >= BOOTS_MAX:
             current.skip_server(renewal, DOMAIN_ENDED.format(domain=renewal.fresh))
         else:
-            renewal.fresh = ""
+            renewal.fresh, renewal.is_filled = "", False
 
     def note_left(self, server: int) -> None:
         """Remove a server that has left from the recovery, without counting it as skipped."""

@@ -5,6 +5,7 @@ Only `transitions.apply.apply` changes it, so it is a function of the agreed log
 Source: SPARE §4.2.4.
 """
 
+from collections.abc import Collection, Mapping
 from dataclasses import astuple, dataclass
 from hashlib import sha256
 from typing import NamedTuple
@@ -185,6 +186,18 @@ class CellState:
         record = self.table.records.get(domain)
         return record is not None and record.is_counted
 
+    def counted(self, votes: Mapping[DomainId, bytes]) -> dict[DomainId, bytes]:
+        """Return the votes that count."""
+        return self.table.without_twins({domain: vote for domain, vote in votes.items() if self.is_counted(domain)})
+
+    def silent(self, role: Role, counted: Collection[DomainId]) -> list[DomainId]:
+        """Return the domains in `role` that could add a vote to those that count."""
+        silent = [record.domain for record in self.domains_in(role) if record.domain not in counted]
+        if not self.table.origins:
+            return silent
+        heard = set(map(self.table.source_of, counted))
+        return [domain for domain in silent if self.table.source_of(domain) not in heard]
+
     def is_present(self, domain: DomainId) -> bool:
         """Whether a domain is known and not retired."""
         return self.table.present(domain) is not None
@@ -280,7 +293,7 @@ class CellState:
         return [*rows, self.version] if self.version == 2 else [*rows, self.version, self._sections()]
 
     def _sections(self) -> dict[str, object]:
-        """Return the named sections that protocol versions 3 and 4 add to the state."""
+        """Return the named sections that the protocol versions from 3 on add to the state."""
         sections: dict[str, object] = {}
         if self.mode.is_best_effort:
             sections["settlement"] = astuple(self.settlement)
@@ -290,6 +303,8 @@ class CellState:
             sections["revival"] = self.revival.row()
         if self.absences:
             sections["absences"] = sorted(self.absences.items())
+        if self.table.origins:
+            sections["origins"] = sorted(self.table.origins.items())
         return sections
 
     def digest(self) -> bytes:
@@ -334,6 +349,7 @@ class CellState:
         state.members = {server: MemberRecord(*rest) for server, *rest in members}
         table, rounds, poison, point, restarting, recoveries, roll_outs = faults
         state.table = DomainTable.of_rows(table)
+        state.table.origins = dict(sections.get("origins", ()))
         state.rounds, state.poison = Rounds.of_rows(rounds), Poison.of_rows(poison)
         state.state_point = None if point is None else StatePoint.of_row(point)
         state.restarting = None if restarting is None else Restarting.of_row(restarting)

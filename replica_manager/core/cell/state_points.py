@@ -18,6 +18,8 @@ REPAIR = "repair"
 RECOVERY = "recovery"
 EXPORT = "export"
 SCRUB = "scrub"
+REBUILD = "rebuild"
+"""Like an export, for the clean disks of one server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +28,7 @@ class StatePoint:
 
     point: int
     kind: str
-    """`checkpoint`, `repair`, `recovery`, `export` or `scrub`."""
+    """`checkpoint`, `repair`, `recovery`, `export`, `scrub` or `rebuild`."""
     donors: tuple[DomainId, ...]
     """The domains that send a snapshot."""
     token: int = 0
@@ -34,7 +36,7 @@ class StatePoint:
     domains: tuple[DomainId, ...] = ()
     """For a repair or recovery: the fresh domains that still need the snapshot."""
     host: int = -1
-    """For a repair: the server of the fresh domains. For an export or a scrub: the server that has asked."""
+    """For a repair: the server of the fresh domains. For an export, scrub or rebuild: the server that has asked."""
     attempt: int = 0
     state_format: int = FIRST_STATE_FORMAT
     """The format that all donors use. Digests of different formats would never match."""
@@ -42,7 +44,12 @@ class StatePoint:
     @property
     def is_preemptible(self) -> bool:
         """Whether a repair or recovery may cancel it. The cell's redundancy has priority over an operator's request."""
-        return self.kind in (CHECKPOINT, EXPORT, SCRUB)
+        return self.kind in (CHECKPOINT, EXPORT, SCRUB, REBUILD)
+
+    @property
+    def gives_way(self) -> bool:
+        """Whether even an operator's checkpoint or export may cancel it, because nobody waits for it."""
+        return self.kind in (SCRUB, REBUILD)
 
     @property
     def is_read(self) -> bool:

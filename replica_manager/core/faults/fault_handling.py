@@ -255,7 +255,7 @@ class FaultHandling:
         """
         votes = self._voter.counted_votes(record)
         matching = max(Counter(votes.values()).values(), default=0)
-        silent = sum(1 for active in self._cell.domains_in(Role.ACTIVE) if active.domain not in votes)
+        silent = len(self._cell.silent(Role.ACTIVE, votes))
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
         # A correct domain is late if a client makes it rewind or its host is overloaded. Only its server judges that.
         may_rewind = self._cell.mode.is_best_effort or self._settings.may_restart

@@ -58,6 +58,7 @@ class DomainHandler:
         core.emit("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
         if core.membership.member_state is MemberState.RESTARTING:
             core.restart.on_linked(domain, hello.cursor, core.output)
+        core.clean_disks.on_linked(domain)
         core.repair.on_linked(domain, now_ms, core.output)
         core.resumption.on_linked(domain, hello.cursor, now_ms, core.output)
         core.needs_pump = True
@@ -109,6 +110,7 @@ class DomainHandler:
         if not is_known:
             # The domain is not in the cell state yet, so no role change will destroy it.
             core.output.power.append((domain, PowerAction.DESTROY))
+        core.clean_disks.on_gone(domain, reason)
         core.repair.on_gone(domain, reason, now_ms, core.output)
 
     def on_power_done(self, domain: DomainId, action: PowerAction) -> None:

@@ -149,7 +149,9 @@ class EntryHandler:
                 core.emit("domain_suspected", domain=domain, reason=reason, sequence=core.cell.sequence)
                 self._domains.close_points(core.board.excuse(domain))  # the domain may never send its snapshot
                 core.repair.on_suspected(domain, output)
-                core.export.on_suspected(domain, output)
+                core.clean_disks.on_suspected(domain, reason)
+                for export in core.exports:
+                    export.on_suspected(domain, output)
             case RoundOpened():
                 core.emit("round_opened", round=effect.round_number, count=effect.activations, sequence=effect.sequence)
                 core.faults.on_round_opened(effect, now_ms, output)
@@ -165,6 +167,7 @@ class EntryHandler:
             case RequestResolved():
                 core.resolver.on_resolved(effect, output)
                 core.auto_resolver.on_resolved(effect, output)
+                core.clean_disks.on_resolved(effect)
             case StateWanted(point=point):
                 self._on_state_wanted(point, now_ms)
             case StateCompared():
@@ -173,7 +176,8 @@ class EntryHandler:
                 if not effect.is_scrub:
                     output.points.append(effect)
             case StateRefused():
-                core.export.on_refused(effect.token, effect.open_point, output)
+                for export in core.exports:
+                    export.on_refused(effect.token, effect.open_point, output)
                 output.points.append(effect)
             case StateEnded():
                 core.answers.cancel_state(effect.point, output)
@@ -185,12 +189,15 @@ class EntryHandler:
                 core.repair.on_filled(domain, output)
             case RecoveryBegan():
                 core.recovery.on_began(effect, output)
+                if not core.membership.was_reported(sequence):
+                    core.clean_disks.on_recovery_began(effect)
             case RecoveryRefused(token=token):
                 core.emit("recovery_refused", token=token)
                 core.recovery.on_refused(token)
             case RecoveryEnded():
                 core.recovery.on_ended(effect, now_ms, output)
                 core.scrub.on_recovered(effect)
+                core.clean_disks.on_recovery_ended(effect)
                 if not effect.image and not core.membership.is_coming_back:
                     core.recovery.backdate(0)
             case ImageSettled() | RollOutBegan() | RollOutRefused() | ImageProved() | RollOutHalted():
@@ -227,7 +234,11 @@ class EntryHandler:
         if effect.left_server is None:
             core.retention.on_joined(core.settings.server)
         core.admission.on_membership_changed()
+        was_joining = core.need.is_joining
         core.membership.on_membership_changed(core.output)
+        if was_joining and not core.need.is_joining:
+            replicas = [feed for feed in core.feeds.values() if feed.role in (Role.ACTIVE, Role.PASSIVE)]
+            core.clean_disks.on_joined(has_resumed=any(feed.has_former_disk for feed in replicas))
         core.membership.maybe_leave(core.output)
         core.catch_up.forget_peers_except((*effect.live_servers, *core.membership.learners))
         core.values.on_roles_changed()
@@ -256,13 +267,15 @@ class EntryHandler:
             record = core.cell.domains[effect.domain]
             core.faults.clock.on_retired(effect.domain, is_at_fault=bool(record.suspicion) or not record.is_counted)
             self._domains.close_points(core.board.excuse(effect.domain))
+            core.clean_disks.on_retired(effect.domain, effect.reason)
             if feed is not None:
                 feed.on_gone()
                 core.output.power.append((effect.domain, PowerAction.DESTROY))
         if feed is not None and effect.role is not Role.ACTIVE:
             core.read_execution.withdraw(feed)
         core.repair.on_role_changed(effect.domain, effect.role, core.output)
-        core.export.on_role_changed(effect.domain, effect.role, core.output)
+        for export in core.exports:
+            export.on_role_changed(effect.domain, effect.role, core.output)
         core.values.on_roles_changed()
         core.voter.recount()
         core.membership.maybe_leave(core.output)
@@ -279,7 +292,8 @@ class EntryHandler:
         if point is not None and core.rest.is_blocking:
             # The domain's own server cancels the snapshot at this same entry, so no other must go on waiting for it.
             core.repair.on_cancelled(domain)
-            core.export.on_cancelled(domain)
+            for export in core.exports:
+                export.on_cancelled(domain)
             if feed is None:
                 self._domains.close_points(core.board.excuse(domain))
         if feed is None or not feed.is_blocking or point is None or not feed.owes_state(point.point):
@@ -305,7 +319,8 @@ class EntryHandler:
             if feed is not None and feed.power is not Power.GONE:
                 feed.request_state(point.point, point.state_format)
         core.repair.on_state_wanted(point, now_ms)
-        core.export.on_state_wanted(point)
+        for export in core.exports:
+            export.on_state_wanted(point)
 
     def _on_cell_restarted(self, effect: CellRestarted, now_ms: int) -> None:
         core = self._core

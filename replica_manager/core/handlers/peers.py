@@ -72,7 +72,8 @@ class PeerHandler:
                     self._domains.close_points([point])
                 core.answers.note_state(message)
                 core.repair.on_state_digests(message, core.output)
-                core.export.on_state_digests(message, core.output)
+                for export in core.exports:
+                    export.on_state_digests(message, core.output)
             case FetchPart(point=point, domain=domain, index=index):
                 core.output.parts_wanted.append(PartWanted(point, DomainId(domain), index, server))
             case Part():
@@ -99,7 +100,8 @@ class PeerHandler:
         """Pass a snapshot part to repair and export. Each ignores a part that it did not request."""
         core = self._core
         core.repair.on_part(part, core.output)
-        core.export.on_part(part, core.output)
+        for export in core.exports:
+            export.on_part(part, core.output)
 
     def _on_notice(self, server: int, notice: StableNotice) -> None:
         core = self._core

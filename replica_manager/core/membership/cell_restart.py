@@ -25,7 +25,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from replica_manager.core.cell.copies import copies, threshold_after_departure
+from replica_manager.core.cell.copies import copies, distinct_copies, threshold_after_departure
 from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import Paused, RebootWanted, RestartBegun, Restarted, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
@@ -516,7 +516,7 @@ class RebootMonitor:
         if self._lacks_donors():
             return True
         running = {self._server, *self._restart.missing}  # the other live servers are waiting for a restart
-        if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
+        if sum(record.server in running for record in distinct_copies(self._cell)) < self._cell.threshold:
             return True
         record = self._lowest_open()
         if record is None or not record.votes or record.is_held or self._cell.domains_in(Role.PASSIVE):

@@ -8,6 +8,7 @@ from replica_manager.core.cell.recoveries import Renewal
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.recovery import in_order_of_renewal
 from replica_manager.core.cell.transitions.restart import stays_without_domains
+from replica_manager.core.clean_disks.records import CleanDisk
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -51,6 +52,8 @@ class FreshDomain:
     """Why it is being retired, while `Stopped` is not delivered yet; empty if it is not."""
     former: str = ""
     """The domain with whose disk it resumes (`resumption`); empty if it loads a snapshot."""
+    clean_disk: CleanDisk | None = None
+    """The clean disk of which it is a clone. It then loads no snapshot."""
     has_seen_join: bool = False
     """Whether another server has joined since it began to boot."""
 
@@ -113,6 +116,16 @@ class FreshNeed:
             return False  # one of its active domains is about to become passive
         # A server without any domain normally leaves the cell instead, and rejoins with two fresh domains.
         return any(record.role in (Role.ACTIVE, Role.PASSIVE) for record in own) or self.is_urgent
+
+    @property
+    def is_immediate(self) -> bool:
+        """Whether the server would boot a fresh domain now, if it needed one."""
+        return self._settings.is_immediate or self.is_joining or self.renewal is not None or self.is_urgent
+
+    @property
+    def stable(self) -> int:
+        """The stable prefix of the server."""
+        return self._buffer.prefix
 
     @property
     def has_read_departure(self) -> bool:

@@ -26,6 +26,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery, Renewal
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
+from replica_manager.core.cell.transitions.recovery import awaits_snapshot
 from replica_manager.core.cell.transitions.rollout import may_recover
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
@@ -91,6 +92,8 @@ class ProactiveRecovery:
         self.awaits_restart = False
         """Whether a kept server must first be restarted for a domain that lacks it, however long that takes (J3)."""
         self._unprepared_ms = 0
+        self.rebuild_period_ms = 0
+        """A resilient recovery costs about as much as a rebuild of the clean disks, so it is no more frequent (C7)."""
         self.last: dict[str, object] | None = None
         """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}
@@ -189,12 +192,14 @@ class ProactiveRecovery:
         recoveries, settings = self._cell.recoveries, self._settings
         may_begin = self._cell.restarting is None and may_recover(self._cell)
         if may_begin and self.is_due(now_ms) and self._may_order(("begin", recoveries.begun_count), now_ms):
-            is_resilient = recoveries.debt > 0 or recoveries.since_resilient + 1 >= settings.resilient_every
+            affordable = self.rebuild_period_ms // settings.interval_ms if settings.interval_ms else 0
+            is_turn = recoveries.since_resilient + 1 >= max(settings.resilient_every, affordable)
+            is_resilient = recoveries.debt > 0 or is_turn
             self.order(RESILIENT if is_resilient else LIGHTWEIGHT, 0, output)
 
     def _maybe_order_point(self, current: Recovery, now_ms: int, output: CoreOutput) -> None:
         point = self._cell.state_point
-        if current.point or not current.is_booted or (point is not None and not point.is_preemptible):
+        if not awaits_snapshot(self._cell) or (point is not None and not point.is_preemptible):
             return
         if self._may_order(("point", current.number), now_ms):
             output.proposals.append(encode_entry(RecoveryPoint(RECOVERY, self._cell.sequence, current.number)))

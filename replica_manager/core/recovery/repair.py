@@ -28,6 +28,8 @@ A server without a clean passive replica restores its redundancy immediately:
 
 A step that times out is retried with all domains as donors, and then with another fresh domain (`RepairRetries`).
 
+A *clone* starts on a copy of a clean disk (`clean_disks`). It is announced with `Cloned`, and goes on with step 5.
+
 In a proactive recovery all servers use the same snapshot position (`proactive_recovery`). The fresh domain is announced
 with `NextBooted`, is loaded in the same way, and gets its role with `Switch`. A server has at most one fresh domain
 without state at a time. One that is left over from a recovery is used for the next recovery or repair.
@@ -36,10 +38,11 @@ Source: SPARE §4.5.
 Deviates: the thesis restores redundancy only at the next proactive recovery.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from exec_wrapper.protocol.wire import Pong, SetPart, StateSet
 from replica_manager.core.cell.entries import (
+    Cloned,
     DomainReady,
     NextBooted,
     RecoveryAborted,
@@ -48,8 +51,10 @@ from replica_manager.core.cell.entries import (
     Suspected,
     encode_entry,
 )
+from replica_manager.core.cell.recoveries import LIGHTWEIGHT
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
+from replica_manager.core.clean_disks.records import CleanDisk
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power, PowerAction
@@ -92,9 +97,16 @@ class Booting:
     """Boots one server's fresh domains, one at a time, and assigns each to a repair or a proactive recovery."""
 
     def __init__(
-        self, server: int, settings: RepairSettings, cell: CellState, feeds: dict[DomainId, Feed], need: FreshNeed
+        self,
+        server: int,
+        settings: RepairSettings,
+        cell: CellState,
+        feeds: dict[DomainId, Feed],
+        need: FreshNeed,
+        choose_disk: Callable[[], CleanDisk | None] = lambda: None,
     ) -> None:
         """Each fresh domain is added to `feeds`; the current one is stored in `need.fresh`."""
+        self._choose_disk = choose_disk
         self._server = server
         self._settings = settings
         self._cell = cell
@@ -131,8 +143,7 @@ class Booting:
         """Boot a fresh domain if one is needed and none is in progress."""
         need = self._need
         is_expected = need.is_joining or need.renewal is not None
-        is_wanted = self._settings.is_immediate or is_expected or need.is_urgent
-        if need.fresh is not None or not is_wanted or now_ms < self._not_before_ms:
+        if need.fresh is not None or not need.is_immediate or now_ms < self._not_before_ms:
             return
         if not need.is_there:
             self._needed_since_ms = None
@@ -141,7 +152,13 @@ class Booting:
             self._needed_since_ms = now_ms
         if not is_expected and now_ms - self._needed_since_ms < self._settings.settle_ms:
             return
-        self.begin(output)
+        disk = self._choose_disk()
+        if disk is not None and not disk.is_closed:
+            return  # C4: its updater finishes first
+        fresh = self.begin(output)
+        if disk is not None:
+            fresh.clean_disk = disk
+            self._feeds[fresh.name].await_state(need.stable + 1)
 
     def begin(self, output: CoreOutput, former: str = "") -> FreshDomain:
         """Boot a domain under a new name: from a clean image, or from the disk of the domain `former`."""
@@ -188,6 +205,9 @@ class Booting:
             # The server's image changed during the boot: a roll-out has reached this server, or was halted.
             self._discard(fresh, now_ms, output)
             return
+        if fresh.clean_disk is not None:
+            self._advance_clone(fresh, fresh.clean_disk, now_ms, output)
+            return
         if need.renewal is not None:
             assert recoveries.current is not None
             is_due = now_ms - fresh.booted_ordered_ms >= self._settings.timeout_ms or not fresh.booted_ordered_ms
@@ -206,6 +226,32 @@ class Booting:
                 self.order_point(fresh, now_ms, output)
         elif not recoveries.debt:
             self._discard(fresh, now_ms, output)
+
+    def _advance_clone(self, fresh: FreshDomain, disk: CleanDisk, now_ms: int, output: CoreOutput) -> None:
+        """Announce a clone, and propose `DomainReady` once its state is on its disk.
+
+        It can vote on every request that is not stable here, so the other conditions for a fresh domain hold.
+        """
+        cell, feed, current, renewal = (
+            self._cell,
+            self._feeds[fresh.name],
+            self._cell.recoveries.current,
+            self._need.renewal,
+        )
+        if fresh.name in cell.domains:
+            if feed.is_state_durable and not fresh.is_ready_ordered:
+                fresh.is_ready_ordered = True
+                output.proposals.append(encode_entry(DomainReady(fresh.name, feed.synced_cursor, cell.sequence)))
+            return
+        number = 0
+        if fresh.is_spare:
+            if current is None or renewal is None or renewal.fresh or current.point or current.kind != LIGHTWEIGHT:
+                self._discard(fresh, now_ms, output)
+                return
+            number = current.number
+        fresh.is_ordered = fresh.is_told = True
+        entry = Cloned(fresh.name, disk.origin, number, cell.sequence, self.image_of(fresh), feed.state_format)
+        output.proposals.append(encode_entry(entry))
 
     def is_name_taken(self, fresh: FreshDomain) -> bool:
         """Whether the cell knows the fresh domain's name from an earlier process run of this server.
@@ -337,7 +383,7 @@ class RepairRetries:
             return
         data = {"domain": fresh.name, "attempt": fresh.attempt, "reason": reason}
         output.events.append(NamedEvent("repair_retried", data))
-        if fresh.attempt >= ATTEMPTS_MAX or filling is not None:
+        if fresh.attempt >= ATTEMPTS_MAX or filling is not None or fresh.clean_disk is not None:
             # The domain may already hold a partial snapshot.
             fresh.failure = reason
             self._booting.on_failure(self.tick_ms)
@@ -421,6 +467,8 @@ class Repair:
         fresh = self._need.fresh
         if fresh is not None and domain == fresh.name and not fresh.former:
             self._retries.restart_timeout(now_ms)
+            if fresh.clean_disk is not None:  # The shell has brought it up to the feed's cursor.
+                self._feeds[domain].on_filled()
             self._booting.put_to_use(fresh, now_ms, output)
 
     # -- voting on the snapshots -------------------------------------------------------------------------------
@@ -431,7 +479,7 @@ class Repair:
         is_here = point.kind == RECOVERY or (point.kind == REPAIR and point.host == self._server)
         if not is_here or fresh is None or fresh.name not in point.domains:
             return
-        if fresh.former or self._booting.is_name_taken(fresh):
+        if fresh.former or fresh.clean_disk is not None or self._booting.is_name_taken(fresh):
             return  # an earlier process run proposed this entry (docs/internals/rules.md, L9)
         fresh.is_ordered = False
         if self._need.is_joining and not self._need.filled() and self._buffer.prefix < point.point - 1:
@@ -642,6 +690,7 @@ class Repair:
                 self._judge(fresh, fresh.vote, output)  # a retired donor sends no more parts
             return
         if role is Role.STARTING:
+            fresh.is_ordered = fresh.is_ordered and fresh.clean_disk is None
             return
         if role is not Role.RETIRED:
             self._booting.on_success()

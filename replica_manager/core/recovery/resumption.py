@@ -197,6 +197,7 @@ class Resumption:
             attempt.moved_ms, attempt.wait_ms = now_ms, 0
             if (batch := self._assemble(attempt, answer)) is not None:
                 attempt.update_count += len(batch.updates)
+                output.fetched.append((feed.cursor, batch))
                 output.frames.append((feed.domain, feed.send_batch(batch)))
 
     def _assemble(self, attempt: _Attempt, answer: Updates) -> Batch | None:

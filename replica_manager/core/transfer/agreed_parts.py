@@ -21,6 +21,7 @@ from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.image_rule import ImageVote
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchPart, Part
+from replica_manager.protocol.reasons import STATE_DIFFERS
 
 EXCEEDED = "more snapshots differ than the cell tolerates"
 """The reason for discarding all snapshots of a position."""
@@ -81,7 +82,7 @@ def mark_proven_faulty(vote: StateVote, cell: CellState, output: CoreOutput) -> 
     point = vote.point.point
     for domain in vote.dissenters():
         if cell.is_counted(domain) and not _is_open(vote, cell, domain):
-            entry = Convicted(domain, point, f"its state at {point} differs", cell.sequence)
+            entry = Convicted(domain, point, STATE_DIFFERS.format(point=point), cell.sequence)
             output.proposals.append(encode_entry(entry))
 
 

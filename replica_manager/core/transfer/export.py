@@ -11,7 +11,7 @@ If the snapshots differ or time out, the file is started again once, with all do
 preempts an export. The export then fails, and the operator can run it again.
 """
 
-from exec_wrapper.protocol.wire import Pong, StateSet
+from exec_wrapper.protocol.wire import Pong, StateSet, ToWrapper
 from replica_manager.core.cell.entries import PointClosed, RecoveryPoint, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import EXPORT, StatePoint
@@ -46,8 +46,11 @@ ALL_DONORS_ATTEMPT = 1
 class Export:
     """Runs one server's exports, at most one at a time."""
 
-    def __init__(self, server: int, settings: RepairSettings, cell: CellState, buffer: UpdateBuffer) -> None:
-        """Start with no export in progress."""
+    def __init__(
+        self, server: int, settings: RepairSettings, cell: CellState, buffer: UpdateBuffer, kind: str = EXPORT
+    ) -> None:
+        """With the `kind` `REBUILD`, the snapshot is for the clean disks, and goes to `CoreOutput.rebuild`."""
+        self._kind = kind
         self._server = server
         self._settings = settings
         self._cell = cell
@@ -86,10 +89,15 @@ class Export:
         self._token, self._attempt = token, 0
         self._order_point(output)
 
+    def _steps(self, output: CoreOutput) -> list[ToWrapper | ExportFailed]:
+        return output.export if self._kind == EXPORT else output.rebuild
+
     def _order_point(self, output: CoreOutput) -> None:
         self._vote = self.filling = None
         self._moved = ()
-        output.proposals.append(encode_entry(RecoveryPoint(EXPORT, self._cell.sequence, self._token, self._attempt)))
+        output.proposals.append(
+            encode_entry(RecoveryPoint(self._kind, self._cell.sequence, self._token, self._attempt))
+        )
 
     def abort(self, token: int, output: CoreOutput) -> None:
         """Abort the export with this token; do nothing if it has already ended."""
@@ -102,7 +110,7 @@ class Export:
         self._close_unused_point(output)
 
     def _fail(self, reason: str, output: CoreOutput) -> None:
-        output.export.append(ExportFailed(reason))
+        self._steps(output).append(ExportFailed(reason))
         self._end(output)
 
     def _close_unused_point(self, output: CoreOutput) -> None:
@@ -111,7 +119,7 @@ class Export:
         `PointClosed` is repeated because it may be lost, and an open position would block all checkpoints.
         """
         point = self._cell.state_point
-        if point is None or (point.kind, point.host) != (EXPORT, self._server) or point.token == self._token:
+        if point is None or (point.kind, point.host) != (self._kind, self._server) or point.token == self._token:
             return
         if point.point != self._closed_point or self._looked_ms >= self._close_again_ms:
             self._closed_point, self._close_again_ms = point.point, self._looked_ms + self._settings.timeout_ms
@@ -121,14 +129,14 @@ class Export:
         """Fail the export because its `RecoveryPoint` was ignored or preempted."""
         if self._token == token:
             reason = f"a checkpoint, repair or recovery at position {open_point} takes precedence"
-            output.export.append(ExportFailed(reason, is_displaced=True))
+            self._steps(output).append(ExportFailed(reason, is_displaced=True))
             self._end(output)
 
     # -- voting on the snapshots -------------------------------------------------------------------------------
 
     def on_state_wanted(self, point: StatePoint) -> None:
         """Handle a delivered snapshot position: start the vote if it belongs to the current attempt."""
-        is_own = (point.kind, point.host, point.token) == (EXPORT, self._server, self._token)
+        is_own = (point.kind, point.host, point.token) == (self._kind, self._server, self._token)
         if is_own and point.attempt == self._attempt:
             self._vote, self._deadline = StateVote(point), TransferDeadline(self._looked_ms, self._settings.timeout_ms)
             self._cancelled.clear()
@@ -185,7 +193,7 @@ class Export:
     def _advance(self, filling: Filling, output: CoreOutput) -> None:
         if not self._has_open_dissent:
             ask_for_parts(filling, self._server, output)
-        output.export.extend(filling.frames())
+        self._steps(output).extend(filling.frames())
 
     @property
     def _has_open_dissent(self) -> bool:
@@ -215,7 +223,9 @@ class Export:
             self._end(output)
 
     def _try_again(self, reason: str, output: CoreOutput) -> None:
-        if self._attempt >= ALL_DONORS_ATTEMPT:
+        # Clients wait for the snapshot of an active domain. A rebuild asks for that only to find a faulty donor.
+        has_dissent = self._vote is not None and bool(self._vote.against(self._cell.is_counted))
+        if self._attempt >= ALL_DONORS_ATTEMPT or (self._kind != EXPORT and not has_dissent):
             self._fail(reason, output)
             return
         self._attempt += 1

@@ -57,7 +57,7 @@ class ImageVote:
     def count(self, coming: Collection[DomainId], silent_others: int) -> VoteOutcome:
         """Like `count_votes`. `coming` are the domains that were asked to vote and have not done so."""
         cell = self._cell
-        counted = {domain: vote for domain, vote in self._votes.items() if cell.is_counted(domain)}
+        counted = cell.counted(self._votes)
         outcome = count_votes(counted, cell.threshold, cell.f_prime, len(coming), silent_others)
         if not self.is_mixed:
             return outcome

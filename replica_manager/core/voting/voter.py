@@ -181,10 +181,13 @@ class Voter:
         ):
             self._count(record)
         elif len(votes) >= self._cell.threshold:
-            if self._cell.table.records.is_mixed:
+            if self._cell.table.records.is_mixed or (self._cell.table.origins and self._has_twins(votes)):
                 self._count(record)
             else:
                 self._make_stable(record, digest, ())
+
+    def _has_twins(self, votes: dict[DomainId, bytes]) -> bool:
+        return len(set(map(self._cell.table.source_of, votes))) < len(votes)
 
     def _note_lag(self, domain: DomainId, record: RequestRecord) -> None:
         # A domain that was activated for this request is late because of the stall. Counting its delay would double the
@@ -233,7 +236,7 @@ class Voter:
 
     def counted_votes(self, record: RequestRecord) -> dict[DomainId, bytes]:
         """Return the votes that count, by domain."""
-        return {domain: digest for domain, digest in record.votes.items() if self._cell.is_counted(domain)}
+        return self._cell.counted(record.votes)
 
     def outcome_of(self, record: RequestRecord) -> VoteOutcome:
         """Apply the stability rule to the current votes on a request, without changing anything."""
@@ -248,7 +251,7 @@ class Voter:
         return self._cell.table.records.is_mixed or len(set(record.votes.values())) > 1
 
     def _coming(self, votes: dict[DomainId, bytes]) -> list[DomainId]:
-        return [record.domain for record in self._cell.domains_in(Role.ACTIVE) if record.domain not in votes]
+        return self._cell.silent(Role.ACTIVE, votes)
 
     def is_open(self, record: RequestRecord) -> bool:
         """Whether a request is undecided, and may be decided now."""
@@ -293,7 +296,7 @@ class Voter:
         return is_reviving(cell) and not {record.server for record in copies(cell)} >= set(cell.live_servers)
 
     def _silent(self, role: Role, votes: dict[DomainId, bytes]) -> int:
-        return sum(1 for domain in self._cell.domains_in(role) if domain.domain not in votes)
+        return len(self._cell.silent(role, votes))
 
     def _make_stable(self, record: RequestRecord, digest: bytes, dissenters: Sequence[DomainId]) -> None:
         """Mark a request as stable, report the domains that voted otherwise, and release the reply if it is here."""

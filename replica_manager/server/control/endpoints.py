@@ -90,6 +90,7 @@ async def open_endpoints(
     reloader.follow(handlers.backups.configure, stack)
     reloader.follow(handlers.scrubs.configure, stack)
     handlers.scrubs.begin(lifecycle)
+    lifecycle.repeat(PERIODIC_TICK_S, lambda: server.core.clean_disks.take_scrub() and handlers.scrubs.want())
     handlers.backups.watch_standby(lifecycle, server.events.record)
     server.core.backdate_recovery(handlers.scrubs.rested_ms)
     service = ServiceRequests(config, server, clock.wall_us)

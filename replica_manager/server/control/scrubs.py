@@ -129,12 +129,13 @@ class Scrubs:
     def handlers(self) -> dict[str, Handler]:
         """Return the control methods."""
         return (
-            Control.scrub.served_by(self._want)
+            Control.scrub.served_by(self.want)
             | Control.check_disks.served_by(self._check_at_once)
             | Control.note_checkpoint.served_by(self._note_checkpoint)
         )
 
-    def _want(self) -> Status:
+    def want(self) -> Status:
+        """Have a scrub begin soon."""
         self._is_wanted = True
         return self.report()
 

@@ -102,6 +102,8 @@ def repair_report(core: ManagerCore) -> Repair | None:
         return Repair(fresh, "takes its state", *filling.progress)
     if core.former_of(fresh) is not None and core.feeds[fresh].is_linked:
         return Repair(fresh, f"applies missed updates, at position {core.feeds[fresh].confirmed}")
+    if core.clean_disk_of(fresh) is not None:
+        return Repair(fresh, "starts on a copy of a clean disk")
     has_booted = fresh in core.feeds and core.feeds[fresh].power is not Power.STARTING
     return Repair(fresh, "waits for agreed state" if has_booted else "boots")
 

@@ -174,7 +174,7 @@ class LocalDomains:
                 return False  # it was retired meanwhile
         suspension = Suspension(domain, self._hypervisor, self.send, self._handler.on_domain_event)
         self._domains[domain] = record = _Domain(spec, suspension)
-        if not spec.reuse_disk:
+        if not spec.reuse_disk and not spec.is_updater:
             self._unapplied.on_fresh_boot(domain)
         started_s = time.monotonic()
         # Start the timer now: a child process boots during the hypervisor's `start`, a VM only afterwards.
@@ -372,7 +372,8 @@ class LocalDomains:
         self._gone(domain, f"its channel ended: {reason}")
 
     def _note_unapplied_update(self, domain: DomainId, reason: str) -> None:
-        if cause := cause_in(reason):
+        record = self._domains.get(domain)
+        if (cause := cause_in(reason)) and not (record is not None and record.spec.is_updater):
             self._unapplied.note(self._domains)
             self._handler.on_domain_event("update_not_applied", domain, reason=cause)
 
@@ -439,7 +440,7 @@ class LocalDomains:
 
     def disks(self) -> dict[DomainId, Path]:
         """Return the disks of the current domains."""
-        return {domain: record.spec.disk_path for domain, record in self._domains.items()}
+        return {domain: one.spec.disk_path for domain, one in self._domains.items() if not one.spec.is_updater}
 
     def image_of(self, domain: DomainId) -> str:
         """Return the image that a domain was booted from, whatever it says itself; empty if it has not been booted."""
@@ -453,6 +454,7 @@ class LocalDomains:
     def images(self) -> tuple[str, ...]:
         """Return the images of the connected domains, or the service and its version where there is no image."""
         linked = [domain for domain in self._domains.values() if domain.link is not None and domain.service]
+        linked = [domain for domain in linked if not domain.spec.is_updater]
         names = {domain.spec.image or f"{domain.service[:100]} version {domain.version[:100]}" for domain in linked}
         return tuple(sorted(names))
 
@@ -499,7 +501,7 @@ def wrapper_connector(config: Config, new_buffer: NewBuffer, watch: ServiceWatch
         link = UnixWrapperLink(spec.channel_path, settings, on_frames, lambda end: on_closed(str(end)))
         hello = await link.open(os.urandom(16))
         link.ask_for_detaching()
-        if watch is not None:
+        if watch is not None and not spec.is_updater:
             link.ask_for_notices(watch.listener(spec.domain_id))
         return link, hello
 

@@ -1,5 +1,6 @@
 """Derives the specification of a domain from the configuration."""
 
+from dataclasses import replace
 from pathlib import Path
 
 from images.manifest import COMMON_PROCESSOR
@@ -45,10 +46,19 @@ class DomainSpecs:
         Raises:
             ImageError: the image is missing, damaged or not approved, or it injects faults and the cell forbids that.
         """
+        disk = Path(self._server.storage[storage_index]) / disk_name(self._config, domain)
+        return self._make(domain, storage_index, self.image_override or image, disk, reuse_disk=reuse_disk)
+
+    def of_updater(
+        self, domain: DomainId, storage_index: int, image: str, disk: Path, *, reuse_disk: bool
+    ) -> DomainSpec:
+        """Like `make`, for the updater of the clean disk `disk`."""
+        return replace(self._make(domain, storage_index, image, disk, reuse_disk=reuse_disk), is_updater=True)
+
+    def _make(self, domain: DomainId, storage_index: int, image: str, disk: Path, *, reuse_disk: bool) -> DomainSpec:
         server = int(server_of(domain))
         image = image or (self._server.second_image if storage_index else "")
         runtime = self._paths.runtime("server", server)
-        storage = Path(self._server.storage[storage_index])
         channel = runtime / f"{domain}.sock"
         console = self._paths.console(domain)
         if runs_command(self._config):
@@ -57,19 +67,18 @@ class DomainSpecs:
                 domain_id=domain,
                 image="" if program is None else program.image_id,
                 channel_path=channel,
-                disk_path=storage / domain,
+                disk_path=disk,
                 console_path=console,
                 command=tuple(with_program(self._config.service.command, program)),
                 environment=wrapper_environment(self._config.service.command, runtime),
                 reuse_disk=reuse_disk,
                 lanes=self._lanes,
             )
-        disk = storage / disk_name(self._config, domain)
         return self._of_image(domain, image, channel, disk, console, reuse_disk=reuse_disk)
 
     def _program(self, wanted: str) -> Program | None:
         """Return the program image of a child process; None if no image is configured."""
-        name = self.image_override or wanted or self._server.image
+        name = wanted or self._server.image
         return program_image(self._config, name) if name else None
 
     def _of_image(
@@ -78,7 +87,7 @@ class DomainSpecs:
         if reuse_disk:
             image = image_of_disk(self._config, self._server.id, disk)
         else:
-            name = self.image_override or wanted or self._server.image
+            name = wanted or self._server.image
             image = supported_image(self._config, self._server.id, name)
         catalog = open_catalog(self._config)
         if self._config.hypervisor.driver == "lxc":

@@ -2,12 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from exec_wrapper.protocol.wire import (
-    SEED_BYTES,
     Applied,
     ApplyUpdates,
     Execute,
@@ -26,17 +25,16 @@ from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.identifiers import DomainId, domain_id
-from replica_manager.records.archive.segment import Kind, Segment
+from replica_manager.records.archive.segment import Segment
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.local_domains import ConnectLink, LocalDomains
+from replica_manager.server.domains.segment_frames import batch_bytes, frames_of
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.standby.journal import Journal
 from replica_manager.system.host_load import load_timeout
 lazy from exec_wrapper.protocol.nfs.payloads import is_refused_change
 lazy from exec_wrapper.protocol.sql.signing import is_refused_write
 
-BATCH_UPDATES, BATCH_BYTES = 1000, 4 * 1024 * 1024
-UPDATE_OVERHEAD_BYTES = 12
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 300.0
 """The pause before a failed domain boots again. It doubles until the domain has applied something."""
 
@@ -159,7 +157,7 @@ class Replicas:
         raise _unexpected(await self._next(replica))
 
     async def _apply(self, replica: Replica, segment: Segment) -> None:
-        for frame in frames_of(segment, min(BATCH_BYTES, self._config.limits.frame_bytes_max // 2)):
+        for frame in frames_of(segment, batch_bytes(self._config)):
             self.domains.send(replica.domain, frame)
             match frame, await self._next(replica):
                 case ApplyUpdates(up_to=sent), Applied(up_to=done) if sent == done:
@@ -222,20 +220,3 @@ class Replicas:
 
 def _unexpected(frame: FromWrapper) -> ReplicaFailed:
     return ReplicaFailed(f"it sent an unexpected {type(frame).__name__}")
-
-
-def frames_of(segment: Segment, bytes_max: int) -> Iterator[ApplyUpdates | Execute]:
-    """Yield the feed that takes a domain through a segment. Only a single update may exceed `bytes_max`."""
-    previous, batch, size = segment.after, list[tuple[int, bytes]](), 0
-    for kind, sequence, time_us, _, data in segment.records:
-        if batch and (kind is Kind.REQUEST or len(batch) >= BATCH_UPDATES or size + len(data) > bytes_max):
-            yield ApplyUpdates(previous, batch[-1][0], tuple(batch))
-            previous, batch, size = batch[-1][0], [], 0
-        if kind is Kind.REQUEST:
-            yield Execute(previous, sequence, time_us, data[:SEED_BYTES], data[SEED_BYTES:])
-            previous = sequence
-        else:
-            batch.append((sequence, data))
-            size += len(data) + UPDATE_OVERHEAD_BYTES
-    if previous < segment.through:
-        yield ApplyUpdates(previous, segment.through, tuple(batch))

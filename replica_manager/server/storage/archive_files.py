@@ -28,6 +28,11 @@ RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 2 << 30
 _NAME = re.compile(r"([0-9]+)-([0-9]+)\.updates")
 
 
+def reserve_of(total_bytes: int) -> int:
+    """Return how much stays free on a file system of this size."""
+    return min(RESERVE_BYTES_MAX, int(RESERVE_SHARE * total_bytes))
+
+
 class _File(NamedTuple):
     after: int
     through: int
@@ -68,7 +73,7 @@ class ArchiveFiles:
             self.byte_count, self._is_open = sum(file.size for file in self._files), False
         pieces = list(encode_records(segment.records, segment.through))
         size, disk = sum(map(len, pieces)) + len(encode_head(0)), shutil.disk_usage(self._directory)
-        reserve = min(RESERVE_BYTES_MAX, int(RESERVE_SHARE * disk.total))
+        reserve = reserve_of(disk.total)
         room = min(self._bytes_max, self.byte_count + disk.free - reserve) - size
         is_short = self.byte_count > room
         while self._files and self.byte_count > room:
@@ -76,6 +81,19 @@ class ArchiveFiles:
         if room >= 0:
             self._write(segment, pieces)
         return is_short
+
+    def fill(self, segment: Segment) -> None:
+        """Store the parts of a segment that no file covers, wherever they belong. Raises `OSError`."""
+        after = segment.after
+        for start, end in [*self.ranges(0), (segment.through, segment.through)]:
+            through = min(start, segment.through)
+            if after < through:
+                records = [record for record in segment.records if after < record.sequence <= through]
+                self._is_open = False
+                self._write(Segment(after, through, records), list(encode_records(records, through)))
+                self._is_open = False
+                self._files.sort()
+            after = max(after, end)
 
     def _write(self, segment: Segment, pieces: list[bytes]) -> None:
         """Append to the newest file if it is open, adjacent and small enough. Otherwise begin a new file."""

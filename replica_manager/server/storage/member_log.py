@@ -26,6 +26,7 @@ from replica_manager.system.errors import OtherSettings
 _VERSION_KEY = b"m/version"
 _VERSION_KEY_END = b"m/version\0"
 _IMPORT_KEY = b"m/imported-state"
+_HISTORY_KEY = b"m/clean-disks"
 _IMPORT = struct.Struct(">Q32s")
 SETTINGS_FILE: Final = "agreed-settings"
 
@@ -76,6 +77,16 @@ def require_readable(storage: StableStorage, newest: int) -> None:
 def put_import(state_format: int, digest: bytes) -> Write:
     """Return the write that notes the state with which the cell has begun."""
     return Put(_IMPORT_KEY, _IMPORT.pack(state_format, digest))
+
+
+def put_history(name: str) -> Write:
+    """Return the write that ties the server's clean disks to this log."""
+    return Put(_HISTORY_KEY, name.encode())
+
+
+def read_history(storage: StableStorage) -> str:
+    """Return the argument of `put_history`; empty if the log has no such note."""
+    return "".join(value.decode() for _, value in storage.scan(_HISTORY_KEY, _HISTORY_KEY + b"0"))
 
 
 def read_import(storage: StableStorage) -> tuple[int, bytes] | None:

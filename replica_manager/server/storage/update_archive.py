@@ -210,6 +210,17 @@ class UpdateArchive:
                     await self._has_grown.wait()
         return self.through > sequence
 
+    async def covers(self, after: int, through: int) -> bool:
+        """Return whether the files have every update above `after` up to `through`."""
+        await self.flush()
+        return any(start <= after and through <= end for start, end in await self._in_thread(self._files.ranges, 0))
+
+    async def fill(self, segment: Segment) -> None:
+        """Store what a segment has of the updates that were skipped. If that fails, they stay missing."""
+        if segment.through <= await self.flush():
+            with contextlib.suppress(OSError):
+                await self._in_thread(self._files.fill, segment)
+
     async def lacks(self, sequence: int) -> bool:
         """Return whether the position has reached a sequence number whose update cannot be read."""
         return sequence <= self.through and await self.following(sequence - 1) is None

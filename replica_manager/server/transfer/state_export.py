@@ -18,7 +18,6 @@ import msgspec
 
 from exec_wrapper.protocol.wire import Ping, Pong, SetPart, SetState, StatePart, StateSet, ToWrapper
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.state_points import SCRUB
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import ExportFailed
 from replica_manager.protocol.control_errors import RequestRefused
@@ -39,7 +38,7 @@ PIECE_BYTES = 256 * 1024
 
 async def until_no_transfer(cell: CellState) -> None:
     """Wait until the domains are not sending their state for a checkpoint, export, repair or recovery."""
-    while cell.state_point is not None and cell.state_point.kind != SCRUB:  # a scrub gives way
+    while cell.state_point is not None and not cell.state_point.gives_way:
         await asyncio.sleep(TURN_S)
 
 

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from typing import Any
 
 from exec_wrapper.protocol.wire import (
-    Failed,
     FromWrapper,
     NextPart,
     Pong,
@@ -30,6 +29,7 @@ from replica_manager.protocol.status import Import
 from replica_manager.records.state_files.errors import StateFileDamaged, StateNotTaken
 from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_file import IMPORT_POINT, StateFile
+from replica_manager.server.domains.conversation import Conversation
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink
 
 
@@ -84,13 +84,13 @@ class StateImport:
         """
         if spec.domain_id not in self._first:
             return await self._connect(spec, on_frames, on_closed)
-        session = _ImportSession(spec.domain_id, self._timeout_s, on_frames, on_closed)
+        session = _conversation(spec.domain_id, self._timeout_s)
         link, hello = await self._connect(spec, session.on_frames, session.on_closed)
         self._domain = spec.domain_id
         try:
             await self._import(session, link, hello)
-            session.end()
-            data = {"domain": session.domain, "file": self._name, "parts": self._state.part_count}
+            session.hand_over(on_frames, on_closed)
+            data = {"domain": spec.domain_id, "file": self._name, "parts": self._state.part_count}
             self._record("state_imported", {**data, "digest": self._state.content_digest.hex()})
         except BaseException:
             link.close()
@@ -99,7 +99,7 @@ class StateImport:
             self._domain = self._filling = None
         return link, hello
 
-    async def _import(self, session: _ImportSession, link: DomainLink, hello: WrapperHello) -> None:
+    async def _import(self, session: Conversation, link: DomainLink, hello: WrapperHello) -> None:
         head = self._state.head
         require_service(self._state, self._name, hello.service)
         if hello.cursor != IMPORT_POINT or hello.state_format < head.state_format:
@@ -113,8 +113,9 @@ class StateImport:
             raise session.failure("it did not confirm that the state is durable")
         await self._compare(session, link)
 
-    async def _fill(self, session: _ImportSession, link: DomainLink) -> None:
-        state, domain = self._state, session.domain
+    async def _fill(self, session: Conversation, link: DomainLink) -> None:
+        state, domain = self._state, self._domain
+        assert domain is not None
         digests = state.part_digests
         self._filling = filling = Filling(domain, IMPORT_POINT, state.head.state_format, digests, lambda _: (domain,))
         filling.is_whole = True
@@ -130,7 +131,7 @@ class StateImport:
             if not is_pong and not (isinstance(answer, StateSet) and filling.on_set(answer.point)):
                 raise session.failure(f"it sent an unexpected {type(answer).__name__}")
 
-    async def _compare(self, session: _ImportSession, link: DomainLink) -> None:
+    async def _compare(self, session: Conversation, link: DomainLink) -> None:
         async for reader in _snapshot(session, link, self._state.head.state_format):
             if reader.part_digests != self._state.part_digests[: (count := len(reader.part_digests))]:
                 raise session.failure(f"part {count} of the state that it returned differs from the file")
@@ -147,14 +148,14 @@ def expecting_import(connect: ConnectLink, state_format: int, digest: bytes, tim
     ) -> tuple[DomainLink, WrapperHello]:
         if not spec.reuse_disk:
             return await connect(spec, on_frames, on_closed)
-        session = _ImportSession(spec.domain_id, timeout_s, on_frames, on_closed)
+        session = _conversation(spec.domain_id, timeout_s)
         link, hello = await connect(spec, session.on_frames, session.on_closed)
         try:
             if hello.cursor == IMPORT_POINT:
                 async for reader in _snapshot(session, link, state_format):
                     if reader.is_complete and reader.content_digest != digest:
                         raise LinkError("its disk has lost the state that the cell has imported")
-            session.end()
+            session.hand_over(on_frames, on_closed)
         except BaseException as error:
             link.close()
             if isinstance(error, StateNotTaken):  # One bad domain must not end the server.
@@ -165,7 +166,7 @@ def expecting_import(connect: ConnectLink, state_format: int, digest: bytes, tim
     return checked
 
 
-async def _snapshot(session: _ImportSession, link: DomainLink, state_format: int) -> AsyncIterator[StateReader]:
+async def _snapshot(session: Conversation, link: DomainLink, state_format: int) -> AsyncIterator[StateReader]:
     """Ask the domain for its state, and yield the reader after each part."""
     reader = StateReader(IMPORT_POINT)
     link.send(TakeState(IMPORT_POINT - 1, IMPORT_POINT, state_format))
@@ -183,62 +184,5 @@ async def _snapshot(session: _ImportSession, link: DomainLink, state_format: int
             link.send(NextPart(1))
 
 
-class _ImportSession:
-    """Queues the frames of one domain during the import, and passes them on directly afterwards."""
-
-    def __init__(
-        self,
-        domain: DomainId,
-        timeout_s: float,
-        on_frames: Callable[[Sequence[FromWrapper]], None],
-        on_closed: Callable[[str], None],
-    ) -> None:
-        self.domain = domain
-        self.is_over = False
-        self._timeout_s = timeout_s
-        self._pass_frames = on_frames
-        self._pass_close = on_closed
-        self._received: asyncio.Queue[FromWrapper | str] = asyncio.Queue()
-
-    def on_frames(self, frames: Sequence[FromWrapper]) -> None:
-        if self.is_over:
-            self._pass_frames(frames)
-            return
-        for frame in frames:
-            self._received.put_nowait(frame)
-
-    def on_closed(self, reason: str) -> None:
-        if self.is_over:
-            self._pass_close(reason)
-        else:
-            self._received.put_nowait(reason)
-
-    async def next(self) -> FromWrapper:
-        """Return the next frame.
-
-        Raises:
-            StateNotTaken: the domain timed out, failed or closed its channel.
-        """
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                received = await self._received.get()
-        except TimeoutError as error:
-            raise self.failure(f"it did not answer within {self._timeout_s:g} s") from error
-        if isinstance(received, str):
-            raise self.failure(f"its channel ended: {received}")
-        if isinstance(received, Failed):
-            raise self.failure(f"its wrapper failed: {received.text}")
-        return received
-
-    def end(self) -> None:
-        """Pass on all further frames directly.
-
-        Raises:
-            StateNotTaken: the domain sent an unrequested frame or closed its channel.
-        """
-        if not self._received.empty():
-            raise self.failure(f"it sent something that was not requested: {self._received.get_nowait()}"[:200])
-        self.is_over = True
-
-    def failure(self, why: str) -> StateNotTaken:
-        return StateNotTaken(f"domain {self.domain} did not load the state: {why}")
+def _conversation(domain: DomainId, timeout_s: float) -> Conversation:
+    return Conversation(timeout_s, lambda why: StateNotTaken(f"domain {domain} did not load the state: {why}"))

@@ -45,6 +45,7 @@ from replica_manager.core.cell.entries.lifecycle import (
     VersionRaised,
 )
 from replica_manager.core.cell.entries.recovery import (
+    Cloned,
     DomainReady,
     HaltRollOut,
     NextBooted,
@@ -77,6 +78,7 @@ __all__ = [
     "AutoResolve",
     "CellEntry",
     "ClockAccepted",
+    "Cloned",
     "Consent",
     "Convicted",
     "Demote",

@@ -29,6 +29,7 @@ from replica_manager.core.cell.entries.lifecycle import (
     VersionRaised,
 )
 from replica_manager.core.cell.entries.recovery import (
+    Cloned,
     DomainReady,
     HaltRollOut,
     NextBooted,
@@ -97,6 +98,7 @@ CellEntry = (
     | AutoResolve
     | ClockAccepted
     | Resuming
+    | Cloned
 )
 
 NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59, 4: 79, 5: 99, 6: 119, 7: 127}

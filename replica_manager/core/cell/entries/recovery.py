@@ -59,6 +59,20 @@ class Resuming(BaseEntry, frozen=True, tag=70):
     """The highest state format that it can read, as it reports it."""
 
 
+class Cloned(BaseEntry, frozen=True, tag=121):
+    """A fresh domain has started on a copy of a clean disk, and has applied the stable updates that this lacked."""
+
+    domain: str
+    origin: str
+    """Identifies that disk among those of its server."""
+    number: int
+    """The number of the recovery in which it is the next generation; 0 in a repair."""
+    seen: int
+    image: str
+    state_format: int
+    """The highest state format that it can read, as it reports it."""
+
+
 class DomainReady(BaseEntry, frozen=True, tag=14):
     """A fresh domain has loaded the agreed state and can be given a role."""
 

@@ -78,7 +78,7 @@ def resumable(cell: CellState, server: int) -> list[DomainId]:
 
 
 def apply_resuming(cell: CellState, sequence: int, entry: Resuming) -> tuple[Effect, ...]:
-    """Add a starting domain that continues a former one, whose image and exposure to requests it inherits."""
+    """Add a starting domain that continues a former one, whose image, origin and exposure to requests it inherits."""
     name, former = DomainId(entry.domain), DomainId(entry.former)
     if former not in resumable(cell, server_of(name)) or name in cell.domains or not cell.table.may_begin([name]):
         return (RepairRefused((name,)),)
@@ -86,6 +86,8 @@ def apply_resuming(cell: CellState, sequence: int, entry: Resuming) -> tuple[Eff
     effects = tuple(
         cell.table.begin([name], RESUMING.format(domain=former), sequence, record.image, entry.state_format)
     )
+    if former in cell.table.origins:
+        cell.table.origins[name] = cell.table.origins[former]
     if record.was_active:
         cell.table.note_executing(cell.domains[name])
     return effects

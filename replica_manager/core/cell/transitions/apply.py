@@ -33,6 +33,7 @@ from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
     CellEntry,
     ClockAccepted,
+    Cloned,
     Consent,
     Convicted,
     Demote,
@@ -75,6 +76,7 @@ from replica_manager.core.cell.entries.images import RejectImage, ReplyDisputed
 from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, MemberRecord, is_reviving, release_point
 from replica_manager.core.cell.transitions.absence import apply_resuming, begin_absence, revoke_for_accusation
+from replica_manager.core.cell.transitions.clones import apply_cloned
 from replica_manager.core.cell.transitions.faults import (
     abort_skips,
     apply_demote,
@@ -209,6 +211,8 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             effects = apply_repair(cell, sequence, entry)
         case Resuming():
             effects = apply_resuming(cell, sequence, entry)
+        case Cloned():
+            effects = apply_cloned(cell, sequence, entry)
         case DomainReady():
             effects = apply_ready(cell, sequence, entry)
             release_ended(cell)

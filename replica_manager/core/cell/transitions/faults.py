@@ -6,7 +6,7 @@ L13: quarantine of requests that crash domains.
 
 from collections.abc import Container
 
-from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.copies import distinct_copies
 from replica_manager.core.cell.effects import (
     ConsentWanted,
     Effect,
@@ -58,7 +58,7 @@ def apply_stopped(cell: CellState, sequence: int, entry: Stopped) -> tuple[Effec
             # no longer revivable: it misbehaved, or its disk was deleted
             cell.revival.ended.pop(DomainId(entry.domain), None)
         return ()
-    if isinstance(entry, Retire) and record.role is not Role.STARTING and len(copies(cell)) <= cell.threshold:
+    if isinstance(entry, Retire) and record.role is not Role.STARTING and len(distinct_copies(cell)) <= cell.threshold:
         return ()
     if isinstance(entry, Ended):
         note_ended(cell, record, sequence)

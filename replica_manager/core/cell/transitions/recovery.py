@@ -6,6 +6,7 @@ for and few against.
 
 from collections.abc import Iterable
 
+from replica_manager.core.cell.copies import distinct_copies
 from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
@@ -84,10 +85,21 @@ def apply_booted(cell: CellState, sequence: int, entry: NextBooted) -> tuple[Eff
     return tuple(cell.table.begin([entry.domain], reason, sequence, entry.image, entry.state_format))
 
 
+def _loading(cell: CellState, current: Recovery) -> tuple[DomainId, ...]:
+    """Return the next generations that need the snapshot. A clone does not."""
+    return tuple(domain for domain in current.fresh if domain not in cell.table.origins)
+
+
+def awaits_snapshot(cell: CellState) -> bool:
+    """Whether all next generations have booted, and the position of the snapshot that some need is not ordered yet."""
+    current = cell.recoveries.current
+    return current is not None and not current.point and current.is_booted and bool(_loading(cell, current))
+
+
 def apply_recovery_point(cell: CellState, sequence: int, number: int) -> tuple[Effect, ...]:
     """Open the snapshot position once all next generations have booted. This preempts a checkpoint or export."""
     current, former = cell.recoveries.current, cell.state_point
-    if current is None or current.number != number or current.point or not current.is_booted:
+    if current is None or current.number != number or not awaits_snapshot(cell):
         return ()
     if former is not None and not former.is_preemptible:
         return ()
@@ -96,12 +108,12 @@ def apply_recovery_point(cell: CellState, sequence: int, number: int) -> tuple[E
         effects += [StateEnded(former.point), StateRefused(former.token, sequence)]
     current.point = sequence
     current.kind = _kind(cell, current.kind)
-    donors = cell.domains_in(Role.PASSIVE)
+    donors = distinct_copies(cell, Role.PASSIVE)
     if current.kind == RESILIENT:
-        donors += cell.domains_in(Role.ACTIVE)
+        donors += distinct_copies(cell, Role.ACTIVE)
     names = with_second_image(cell, [record.domain for record in donors])
     state_format = cell.roll_outs.state_format
-    cell.state_point = StatePoint(sequence, RECOVERY, names, number, current.fresh, state_format=state_format)
+    cell.state_point = StatePoint(sequence, RECOVERY, names, number, _loading(cell, current), state_format=state_format)
     return (*effects, StateWanted(cell.state_point))
 
 
@@ -111,7 +123,7 @@ def _kind(cell: CellState, wanted: str) -> str:
     Snapshots of passive replicas alone suffice only if every live server has one, there are at least `T`, and none was
     ever active or is suspected.
     """
-    passive = cell.domains_in(Role.PASSIVE)
+    passive = distinct_copies(cell, Role.PASSIVE)
     are_clean = all(record.is_clean_passive and not record.was_active for record in passive)
     has_each = {record.server for record in passive} >= set(cell.live_servers)
     suffice = are_clean and has_each and len(passive) >= cell.threshold

@@ -27,7 +27,13 @@ Source: docs/internals/rules.md, L4 and D2; docs/internals/decisions.md, 0030.
 
 from collections.abc import Collection, Sequence
 
-from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
+from replica_manager.core.cell.copies import (
+    copies,
+    copies_needed,
+    distinct_copies,
+    has_enough_copies,
+    threshold_after_departure,
+)
 from replica_manager.core.cell.effects import CellRestarted, Effect, RestartWanted, StateEnded
 from replica_manager.core.cell.entries import Ended, Paused, RebootWanted, RestartBegun, Restarted, Stopped
 from replica_manager.core.cell.restarting import End, Restarting
@@ -234,14 +240,15 @@ def stays_without_domains(cell: CellState, server: int) -> bool:
 
 def have_last_copies(cell: CellState, servers: Collection[int]) -> bool:
     """Whether the cell could never answer again if `servers` left unfenced, however many others left too (D3)."""
-    owners = [record.server for record in (*copies(cell), *revivable(cell))]
+    sources = {cell.table.source_of(record.domain) for record in (*copies(cell), *revivable(cell))}
+    owners = [server for server, _ in sources]
     remaining = sum(owner not in servers for owner in owners)
     return remaining < len(owners) and remaining < cell.mode.threshold(0, has_unfenced_departure=True)
 
 
 def departure_helps(cell: CellState) -> bool:
     """Whether the remaining domains are too few to answer now, but enough once a server without domains has left."""
-    present = copies(cell)
+    present = distinct_copies(cell)
     has_empty = not set(cell.live_servers) <= {record.server for record in present}
     return has_empty and threshold_after_departure(cell) <= len(present) < cell.threshold
 

@@ -1,5 +1,6 @@
 """Transitions that open and close snapshot positions: checkpoints, scrubs, exports and repairs."""
 
+from replica_manager.core.cell.copies import distinct_copies
 from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
@@ -14,6 +15,7 @@ from replica_manager.core.cell.state import CellState, release_point
 from replica_manager.core.cell.state_points import (
     CHECKPOINT,
     EXPORT,
+    REBUILD,
     RECOVERY,
     REPAIR,
     SCRUB,
@@ -25,7 +27,7 @@ from replica_manager.core.cell.transitions.recovery import apply_recovery_point,
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import DISK_DAMAGED, REPAIRED, TO_BE_FILLED
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import SCRUBS_SINCE
+from replica_manager.protocol.version import CLONES_SINCE, SCRUBS_SINCE
 
 
 def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
@@ -34,16 +36,18 @@ def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoin
         case kind if kind == RECOVERY:
             return apply_recovery_point(cell, sequence, entry.token)
         case kind if kind == EXPORT:
-            return (*_end_scrub(cell), *_apply_export(cell, sequence, server, entry))
+            return (*_make_way(cell, sequence), *_apply_export(cell, sequence, server, entry))
+        case kind if kind == REBUILD and cell.version >= CLONES_SINCE:
+            return _apply_export(cell, sequence, server, entry)
         case kind if kind == SCRUB and cell.version >= SCRUBS_SINCE:
             return _apply_scrub(cell, sequence, server, entry)
         case _:
-            return (*_end_scrub(cell), *_apply_checkpoint(cell, sequence, entry.token))
+            return (*_make_way(cell, sequence), *_apply_checkpoint(cell, sequence, entry.token))
 
 
 def _apply_scrub(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
     """Request a snapshot from the passive replicas, or after the first attempt from all, if the cell is calm."""
-    donors = cell.domains_in(Role.PASSIVE) + (cell.domains_in(Role.ACTIVE) if entry.attempt else ())
+    donors = distinct_copies(cell, Role.PASSIVE) + (distinct_copies(cell, Role.ACTIVE) if entry.attempt else ())
     if cell.state_point is not None or cell.restarting is not None or cell.is_overtaken(entry.seen) or not donors:
         return ()
     names, state_format = tuple(sorted(record.domain for record in donors)), cell.roll_outs.state_format
@@ -51,13 +55,13 @@ def _apply_scrub(cell: CellState, sequence: int, server: int, entry: RecoveryPoi
     return (StateWanted(cell.state_point),)
 
 
-def _end_scrub(cell: CellState) -> tuple[Effect, ...]:
-    """Cancel an open scrub. It gives way to every other snapshot."""
+def _make_way(cell: CellState, sequence: int) -> tuple[Effect, ...]:
+    """Cancel the snapshot of a scrub or a rebuild. It gives way to every other."""
     current = cell.state_point
-    if current is None or current.kind != SCRUB:
+    if current is None or not current.gives_way:
         return ()
     cell.state_point = None
-    return (StateEnded(current.point),)
+    return (StateEnded(current.point), *([StateRefused(current.token, sequence)] if current.kind == REBUILD else ()))
 
 
 def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
@@ -67,7 +71,7 @@ def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effec
     """
     if cell.state_point is not None:
         return (StateRefused(token, cell.state_point.point),)
-    donors = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
+    donors = distinct_copies(cell, Role.ACTIVE) + distinct_copies(cell, Role.PASSIVE)
     if cell.version >= SCRUBS_SINCE:
         donors = tuple(one for one in donors if not one.suspicion.startswith(DISK_DAMAGED.format(text="")))
         if not donors:
@@ -79,7 +83,7 @@ def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effec
 
 
 def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
-    """Request snapshots for an export on `server`.
+    """Request snapshots for an export or a rebuild on `server`.
 
     This replaces an open export of the same server. That is either an earlier attempt, or an export that the server has
     aborted and whose `PointClosed` may come after this entry.
@@ -87,13 +91,13 @@ def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPo
     former = cell.state_point
     if not cell.is_live(server):
         return ()
-    if former is not None and (former.kind, former.host) != (EXPORT, server):
+    if former is not None and (former.kind, former.host) != (entry.kind, server):
         return (StateRefused(entry.token, former.point),)
     effects = () if former is None else (StateEnded(former.point),)
-    active, passive = cell.domains_in(Role.ACTIVE), cell.domains_in(Role.PASSIVE)
+    active, passive = distinct_copies(cell, Role.ACTIVE), distinct_copies(cell, Role.PASSIVE)
     donors = with_second_image(cell, choose_donors(active, passive, cell.threshold, server, entry.attempt))
     state_format = cell.roll_outs.state_format
-    cell.state_point = StatePoint(sequence, EXPORT, donors, entry.token, (), server, entry.attempt, state_format)
+    cell.state_point = StatePoint(sequence, entry.kind, donors, entry.token, (), server, entry.attempt, state_format)
     return (*effects, StateWanted(cell.state_point))
 
 
@@ -102,7 +106,7 @@ def apply_closed(cell: CellState, server: int, point: int, digests: list[tuple[s
     current = cell.state_point
     if current is None or current.point != point or not current.is_preemptible:
         return ()
-    if current.kind == EXPORT:
+    if current.kind in (EXPORT, REBUILD):
         return end_export(cell, server)
     cell.state_point = None
     return (_compare(cell, current, {DomainId(name): digest for name, digest in digests}),)
@@ -117,16 +121,16 @@ def _compare(cell: CellState, point: StatePoint, digests: dict[DomainId, bytes])
     is_scrub, missing = point.kind == SCRUB, tuple(donor for donor in point.donors if donor not in digests)
     is_of_all = not is_scrub or point.attempt > 0
     compared = StateCompared(point.point, point.token, tuple(digests.items()), is_scrub, is_of_all, missing)
-    passive = {digests[record.domain] for record in cell.domains_in(Role.PASSIVE) if record.domain in digests}
+    passive = {digests[record.domain] for record in distinct_copies(cell, Role.PASSIVE) if record.domain in digests}
     if cell.version >= SCRUBS_SINCE and len(passive) <= 1 and not compared.is_equal:
         cell.recoveries.owes_comparison = True
     return compared
 
 
 def end_export(cell: CellState, server: int) -> tuple[Effect, ...]:
-    """Close the open snapshot position if it belongs to an export on `server`."""
+    """Close the open snapshot position if it belongs to an export or a rebuild on `server`."""
     current = cell.state_point
-    if current is None or (current.kind, current.host) != (EXPORT, server):
+    if current is None or current.kind not in (EXPORT, REBUILD) or current.host != server:
         return ()
     cell.state_point = None
     return (StateEnded(current.point),)
@@ -153,7 +157,7 @@ def apply_repair(cell: CellState, sequence: int, entry: RepairPoint) -> tuple[Ef
     if former is not None and former.is_preemptible:
         effects.append(StateRefused(former.token, sequence))
     effects += cell.table.begin(entry.domains, TO_BE_FILLED, sequence, entry.image, entry.state_format)
-    active, passive = cell.domains_in(Role.ACTIVE), cell.domains_in(Role.PASSIVE)
+    active, passive = distinct_copies(cell, Role.ACTIVE), distinct_copies(cell, Role.PASSIVE)
     donors = with_second_image(cell, choose_donors(active, passive, cell.threshold, host, entry.attempt))
     names = tuple(map(DomainId, entry.domains))
     state_format = cell.roll_outs.state_format

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute
 from replica_manager.protocol.applying import Cut, Place
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record, Segment
+from replica_manager.server.domains.segment_frames import frames_of
 from replica_manager.server.standby.journal import Journal
-from replica_manager.server.standby.replicas import frames_of
 
 BASE = Place("ab" * 32, 10, "ab" * 32, 1)
 SEGMENT = Segment(10, 13, [Record(Kind.UPDATE, 12, 7, "", b"x" * 100)])

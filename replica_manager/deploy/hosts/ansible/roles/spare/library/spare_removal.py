@@ -29,7 +29,7 @@ SYSTEMD, PROGRAM, MACHINE_ID = Path("/etc/systemd/system"), Path("/usr/lib/spare
 TIMERS = Path("/var/lib/systemd/timers")
 DROP_INS = ("cell.conf", "state-directory.conf")
 DATA_KEYS = ("storage", "image_dir", "record", "state_dir")
-DISKS = r"s\d+\.g\d+(\.qcow2)?(\.(new|aside-.*|former-cell-.*))?"
+DISKS = r"s\d+\.(g|clean-\d-)\d+(\.qcow2)?(\.(new|aside-.*|former-cell-.*))?"
 STORAGE_MARK = r"\.spare-cell-s\d+"
 _OTHER_CELL = "use the directory from which this host was deployed, or leave the host out with --without"
 
