@@ -365,7 +365,7 @@ class CleanDisks:
         return is_whole and not is_renewing and cell.state_point is None and self._need.fresh is None
 
     def _maybe_rebuild(self, output: CoreOutput) -> None:
-        images = {directory: image for directory, image in self._images().items() if self._is_due(directory, image)}
+        images = self.due()
         if not images:
             return
         cell = self._cell
@@ -377,10 +377,14 @@ class CleanDisks:
         self._export.order(token, output)
         self._emit("rebuild_began", directories=sorted(images))
 
+    def due(self) -> dict[int, str]:
+        """Return the directories whose disks should be rebuilt, each with its image."""
+        return {directory: image for directory, image in self._images().items() if self._is_due(directory, image)}
+
     def _images(self) -> dict[int, str]:
         """Return the image that each directory should have. Two images keep the directories that they have."""
         images = images_in(self._cell.roll_outs.settled.get(self._server, "")) or [""]
-        if any(disk.image == images[-1 - disk.directory] for disk in self.disks):
+        if len(images) > 1 and any(disk.image == images[1 - disk.directory] for disk in self.disks):
             images.reverse()
         return dict(zip(DIRECTORIES, (images[0], images[-1]), strict=True))
 

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.simulation.cell.clean_disks import Content
 from tests.simulation.cell.images import runs_bad_image
 from tests.simulation.cell.rest import missing_redundancy
 from tests.simulation.cell.server import SimulatedServer
@@ -34,6 +35,8 @@ class Budget:
         self._bad: set[DomainId] = set()
         self._bad_images: dict[int, tuple[str, SimulatedServer]] = {}
         """Token of a roll-out → its image, and where it was ordered."""
+        self._damaged: list[tuple[SimulatedServer, Content]] = []
+        """Clean disks. Such a fault is over when the disk and all its clones are gone."""
         self.is_poisoned = False
         """Whether a request is under way that kills who executes it."""
 
@@ -52,6 +55,7 @@ class Budget:
         """How many more faults may happen now."""
         self._release()
         free = 0 if self.is_poisoned else self._f - len(self.gone) - len(self._bad) - len(self._bad_images)
+        free = max(0, free - len(self._damaged)) if self._damaged else free
         return min(free, self.free_acceptors) if self._is_baseline else free
 
     @property
@@ -70,6 +74,10 @@ class Budget:
         assert self.free > 0
         self._bad.add(domain)
 
+    def note_damaged(self, server: SimulatedServer, content: Content) -> None:
+        assert self.free > 0
+        self._damaged.append((server, content))
+
     def note_bad_image(self, token: int, image: str, server: SimulatedServer) -> None:
         """A bad image is rolled out: at most one domain runs it, whenever that is."""
         assert self.free > 0
@@ -86,7 +94,13 @@ class Budget:
         self.is_poisoned = False
 
     def _release(self) -> None:
-        if (self._bad or self.away or self._bad_images) and self.is_whole():
+        if (self._bad or self.away or self._bad_images or self._damaged) and self.is_whole():
+            self._damaged = [
+                (server, content)
+                for server, content in self._damaged
+                if any(content is one for one in server.clean_disks.contents.values())
+                or not all(map(self._is_over, content.clones))
+            ]
             self.away.clear()
             over = [
                 token for token, (image, server) in self._bad_images.items() if self._has_ended(token, image, server)

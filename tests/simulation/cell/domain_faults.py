@@ -126,6 +126,17 @@ class DomainFaults:
         rows[self._world.random.choice(sorted(rows) or [b"k0"])] = b"rotten"
         return True
 
+    def damage_clean_disk(self) -> bool:
+        """From now on, all new clones of one clean disk misbehave alike. That is one fault."""
+        contents = [(server, one) for server in self._budget.remaining for one in server.clean_disks.contents.values()]
+        if not contents or not self._budget.free:
+            return False
+        server, content = self._world.random.choice(contents)
+        content.defect = self._world.random.choice(COMMON_DEFECTS)
+        self._budget.note_damaged(server, content)
+        server.history.event(server.number, "clean disk damaged")
+        return True
+
     def spoil_boots(self, count: int) -> None:
         """Some fresh domains fail before they serve.
 

@@ -75,6 +75,8 @@ class Faults:
             self._after(self._when(), self._order_recovery)
         for _ in range(options.exports):
             self._after(self._when(), self._order_export)
+        for _ in range(options.damaged_disks):
+            self._try(self._when(), self._domains.damage_clean_disk)
         if options.common_cause:
             causes = CommonCauses(world, self.budget, (servers, witnesses), clients, self.operator, self._after)
             self._try(self._when(), causes.strike)

@@ -106,6 +106,8 @@ class History:
         """Domain → the one with whose disk it has booted."""
         self.resumed: list[tuple[DomainId, int, dict[bytes, bytes]]] = []
         """Each correct one of these with which a server has joined, with the cursor and the rows on its disk then."""
+        self.cloned: list[tuple[DomainId, int, dict[bytes, bytes]]] = []
+        """The same for each clone, when it has caught up."""
         self._kinds_of_bad: dict[str, type[Misbehaviour]] = {}
         self.lethal: set[bytes] = set()
         """Payloads that kill every domain that executes them."""

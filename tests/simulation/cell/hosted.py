@@ -127,7 +127,7 @@ class HostedDomains:
         self.images[domain] = image
         self._start(domain, FakeDisk(), FIRST_BOOT_US)
 
-    def boot_fresh(self, domain: DomainId, image: str) -> None:
+    def boot_fresh(self, domain: DomainId, image: str, disk: FakeDisk | None = None) -> None:
         """Boot from a clean image."""
         server = self._server
         image = image or configured_image(server)
@@ -139,8 +139,19 @@ class HostedDomains:
         self.on_boot(domain)
         if is_bad(image):
             server.misbehave(domain, server.history.kind_of_bad(image, server.world.random)(server.world.random))
-        self._start(domain, FakeDisk(), BOOT_US)
+        self._start(domain, disk or FakeDisk(), BOOT_US)
         check_alone(server)
+
+    def boot_clone(self, domain: DomainId, image: str, copy: tuple[FakeDisk, type[Misbehaviour] | None] | None) -> None:
+        """Boot on a copy of a clean disk, if that has succeeded."""
+        server = self._server
+        if copy is None:
+            server.later(1000, lambda: self._fail_boot(domain, "updates are missing"))
+            return
+        disk, defect = copy
+        self.boot_fresh(domain, image, disk)
+        if defect is not None:
+            server.misbehave(domain, defect(server.world.random))
 
     def resume(self, domain: DomainId, former: DomainId) -> None:
         """Boot from a former domain's disk. A fault of that domain comes back with it."""

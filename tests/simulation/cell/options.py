@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from agreement.paxos.settings import AgreementSettings
+from replica_manager.core.clean_disks.records import CleanDiskSettings
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.retention import RECORDS_KEPT
 from replica_manager.core.execution.update_buffer import SpoolSettings
@@ -31,6 +32,8 @@ BEST_EFFORT_SHARE = 0.4
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, timeout_ms=1_500)
 READS_SHARE = 0.75
+FIRST_SEED_WITH_CLEAN_DISKS = 10**9
+"""Tests name lower seeds, which keep their options."""
 DEADLY_READ_SHARE = 0.25
 CLOCK_JUMP_SHARE = 0.15
 CLOCK_JUMPS_US = (-86_400_000_000, -40_000_000, 40_000_000, 86_400_000_000)
@@ -186,6 +189,10 @@ class Options:
     """Share of the disks that are an older copy when their server resumes. That is no fault."""
     layout: tuple[tuple[str, ...], ...] = ()
     """For each server, the images of its first domains; empty if all boot the same."""
+    clean_disks: CleanDiskSettings = CleanDiskSettings()  # noqa: RUF009  (frozen)
+    """By default there are none."""
+    damaged_disks: int = 0
+    """Clean disks whose later clones all misbehave alike."""
     image_defect: str = ""
     """What all domains on the defective image get wrong; one of `images.DEFECTS`."""
 
@@ -227,6 +234,7 @@ class Options:
             lag=self.lag_settings(),
             spool=self.spool,
             backlog=self.backlog,
+            clean_disks=self.clean_disks,
             records_kept=self.records_kept,
             disputes=DISPUTES,
             resolves_held=self.resolves_held,
@@ -293,6 +301,8 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw what happens in a run. Most cells have unordered reads."""
     drawn, draw = _draw_later_release(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
     drawn = _draw_backlog(seed, _draw_planned_stops(seed, _draw_clock_jump(seed, drawn)))
+    if seed >= FIRST_SEED_WITH_CLEAN_DISKS and seed % 2 and mode_name == "spare":
+        drawn = with_clean_disks(seed, drawn)
     if draw.random() >= READS_SHARE:
         return drawn
     reads = ReadOptions(
@@ -333,6 +343,17 @@ def _draw_backlog(seed: int, drawn: Options) -> Options:
     backlog = SpoolSettings(draw.choice((0, 300, 300, *[1 << 20] * 7)), memory_entries=draw.choice((0, 16, 1000)))
     share = draw.choice((0, 0, 0.5)) if drawn.is_faulty else 0
     return replace(drawn, backlog=backlog, fetch_bytes_max=draw.choice((12, 100, 4_000)), older_disk_share=share)
+
+
+def with_clean_disks(seed: int, drawn: Options) -> Options:
+    """Give a cell clean disks, and recoveries that use them."""
+    draw = random.Random(f"clean disks {seed}")
+    settings = CleanDiskSettings(1, draw.choice((5, 20, 5_000)), backoff_ms=draw.choice((200, 1_000)))
+    is_damaged = drawn.is_faulty and not drawn.common_cause and draw.random() < 0.4
+    drawn = replace(drawn, recovery_updates=draw.choice((0, 15, 25)))
+    if draw.random() < 0.8:
+        drawn = replace(drawn, is_upgraded=True, old_servers=())
+    return replace(drawn, clean_disks=settings, damaged_disks=int(is_damaged))
 
 
 def _draw_clock_jump(seed: int, drawn: Options) -> Options:

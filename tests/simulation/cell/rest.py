@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from agreement.changes import Change, Entry
 from agreement.paxos.node import Node
 from replica_manager.core.cell.entries import Progress, Stopped, Suspected, decode_entry
+from replica_manager.core.cell.transitions.clones import lasting_twin
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.faults.role_plan import plan_roles
@@ -40,6 +41,12 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
         < core.parts.requests.last,
         f"checkpoint {core.cell.open_point} is open": core.cell.open_point > 0,
         "an export is under way": core.parts.export.is_under_way,
+        "a clean disk is being written": core.clean_disks.job is not None or core.clean_disks.is_rebuilding,
+        "a clean disk is missing": core.clean_disks.is_wanted
+        and is_complete
+        and not core.keeps_server
+        and core.clean_disks.due() != {},
+        "two domains are twins": lasting_twin(core.cell, server.number) is not None,
         "a fresh domain is under way": core.parts.need.fresh is not None,
         "a recovery is under way": core.cell.recoveries.current is not None,
         # One that has left out a server is repeated only when all servers are back.

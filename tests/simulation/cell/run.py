@@ -9,6 +9,7 @@ from replica_manager.protocol.roles import Role
 from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model
+from tests.simulation.cell.clean_disks import check_clones
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.clocks import Clocks, check_timestamps
 from tests.simulation.cell.copy_checkers import check_acknowledged
@@ -227,6 +228,7 @@ class Run:
         kind = SettledModel if self.options.is_best_effort else Model
         model = kind(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX)
         check_resumed(self.history, model)
+        check_clones(self.history, model)
         checkers.check_linearizable(self.history, model)
         check_reads(self.history, model, len(self.servers))
         checkers.check_client_history(self.history, model)

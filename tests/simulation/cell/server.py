@@ -43,6 +43,7 @@ from replica_manager.server.storage.stored_state import (
 )
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, UpdateSpool
 from tests.simulation.cell.checkers import SKEW_US
+from tests.simulation.cell.clean_disks import SimulatedCleanDisks
 from tests.simulation.cell.domain_checkers import check_can_go_on, check_log_is_kept
 from tests.simulation.cell.exported import ExportedFile
 from tests.simulation.cell.history import History
@@ -65,6 +66,8 @@ from tests.simulation.fake_part_spool import MemorySpool
 from tests.simulation.fake_storage import FakeStableStorage
 
 TICK_US = 50_000
+FLUSH_CHANCE = 0.3
+"""That the files of the clean disks are written in a tick."""
 EPOCH_US = 1_700_000_000_000_000
 """What an exact clock shows at the begin."""
 REJOIN_US = (50_000, 300_000)
@@ -105,6 +108,7 @@ class SimulatedServer(SimulatedMember):
         self.clock_offset_us = world.random.randrange(0, 500_000)
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.wall_us - world.now_us)
         self.hosted = HostedDomains(self, options.power_us_max)
+        self.clean_disks = SimulatedCleanDisks(self)
         self._former_incarnation = 0
         self.maintenance: SimulatedMaintenance | None = None
         self.on_deliveries = self._deliver
@@ -135,7 +139,7 @@ class SimulatedServer(SimulatedMember):
             frontier=partial(frontier, self),
             incarnation=self._incarnation,
             on_prefix=self._on_stable,
-            before_skip=None,
+            before_skip=self._before_skip,
             new_buffer=MemoryBuffer,
             update_store=UpdateSpool(self.spool),
             backlog_store=UpdateSpool(self.spool, BACKLOG_FIRST_KEY),
@@ -147,6 +151,9 @@ class SimulatedServer(SimulatedMember):
             self.core.on_member_version(witness, self.newest_version)
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
         self.file = ExportedFile(self)
+        self.clean_disks.open()
+        if self.options.clean_disks.state_bytes_min:
+            self.core.clean_disks.note_size(1)
         self.linked_cursors: dict[DomainId, int] = {}
         """Of domains that came back: what they had done before is not voted on again."""
         self.log = LogCompactor(self.options.checkpoint_entries, self.options.log_bytes_max)
@@ -215,6 +222,7 @@ class SimulatedServer(SimulatedMember):
         assert not self.is_up
         self.storage = FakeStableStorage(is_synced=False)
         self.hosted.disks.clear()
+        self.clean_disks.lose()
 
     def tell_peers_of_end(self) -> None:
         """Connections are lost; each peer notices in its own time, unless a new one comes first."""
@@ -252,6 +260,7 @@ class SimulatedServer(SimulatedMember):
 
     def _start_again(self, member_state: MemberState) -> None:
         member_state = MemberState.RETURNING if self.is_stopping else member_state
+        self.clean_disks.flush()
         self.end_life()
         self.storage.sync(self.storage.unsynced_count)
         self.hosted.end()
@@ -312,6 +321,8 @@ class SimulatedServer(SimulatedMember):
         if self.maintenance is not None:
             self.maintenance.look()
         self.hosted.sweep()
+        if self.options.clean_disks.state_bytes_min and self.world.random.random() < FLUSH_CHANCE:
+            self.clean_disks.flush()
         for peer in self._peers():
             if self._told.get(peer) != self.core.position:
                 self._tell_position(peer)
@@ -395,7 +406,13 @@ class SimulatedServer(SimulatedMember):
             is_proving = bool(proving) and cell.domains[DomainId(proving)].suspicion == DISSENT
             self.history.dissenters.setdefault(sequence, (self.world.now_us, is_proving))
 
+    def _before_skip(self, prefix: int) -> None:
+        if self.clean_disks.feed is not None:
+            self.clean_disks.feed.before_skip(prefix)
+
     def _on_stable(self, record: RequestRecord) -> None:
+        if self.clean_disks.feed is not None:
+            self.clean_disks.feed.on_prefix(record)
         assert record.stable_digest is not None
         self.history.stable.setdefault(record.sequence, set()).add((self.number, record.stable_digest))
         if self.options.is_best_effort:  # such a cell decides about a held request without an operator
@@ -480,6 +497,7 @@ class SimulatedServer(SimulatedMember):
         self._note(output)
         self._repair(output)
         self.file.take(output.export)
+        self.clean_disks.carry_out(output)
         self._move(output)
 
     def _tell_peers(self, output: CoreOutput) -> None:
@@ -568,6 +586,8 @@ class SimulatedServer(SimulatedMember):
             self.core.note_image(domain, image)
             if (former := self.core.former_of(domain)) is not None:
                 self.hosted.resume(domain, former)
+            elif (disk := self.core.clean_disk_of(domain)) is not None:
+                self.hosted.boot_clone(domain, image, self.clean_disks.clone(disk, domain))
             else:
                 self.hosted.boot_fresh(domain, image)
         for domain in output.boots_from_disk:
