@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from tests.operations.live_cell import LiveCell
-from tests.operations.repairs import wait_for_replacement
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -34,11 +33,6 @@ def started(make_cell: Callable[..., LiveCell], **options: str) -> LiveCell:
     return cell
 
 
-def in_role(cell: LiveCell, role: str, server: int) -> str:
-    rows = cell.ask(server)["domains"]
-    return next(row["domain"] for row in rows if row["role"] == role and row["domain"].startswith(f"s{server}."))
-
-
 def convicted(cell: LiveCell) -> set[str]:
     changes = (event["data"] for event in cell.events("role_changed"))
     return {data["domain"] for data in changes if data["reason"].startswith("convicted")}
@@ -51,7 +45,7 @@ def test_nothing_on_an_active_disk_reaches_a_fresh_domain(make_cell: Callable[..
     cell.wait("an updater", lambda: count(cell, "clean_disk_updated") >= 4)
     (cell.disk_of("s1.g1") / "lie").touch()
     cell.put_and_get(b"after")
-    wait_for_replacement(cell, "s1.g1")
+    cell.wait("the repair", lambda: count(cell, "repaired") > 0 and cell.is_whole())
     cell.ok("recover")
     cell.ok("checkpoint")
     assert (convicted(cell), count(cell, "filling_began")) == ({"s1.g1"}, 0)

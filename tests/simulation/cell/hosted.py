@@ -232,6 +232,9 @@ class HostedDomains:
         if hello is None:
             server.later(HELLO_LIMIT_US, lambda: self._fail_boot(domain, "its wrapper says nothing"))
             return
+        if server.core.clean_disk_of(domain) is not None and hello.cursor != replica.cursor:
+            self.kill(domain, "its cursor is not that of its clean disk")
+            return
         replica.cursor, replica.previous = hello.cursor, hello.cursor - 1  # it believes what it claims
         server.linked_cursors[domain] = hello.cursor
         server.core.on_domain_linked(domain, hello)

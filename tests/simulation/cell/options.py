@@ -32,7 +32,7 @@ BEST_EFFORT_SHARE = 0.4
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, timeout_ms=1_500)
 READS_SHARE = 0.75
-FIRST_SEED_WITH_CLEAN_DISKS = 10**9
+FIRST_SEED_WITH_CLEAN_DISKS = 300_000_000
 """Tests name lower seeds, which keep their options."""
 DEADLY_READ_SHARE = 0.25
 CLOCK_JUMP_SHARE = 0.15
