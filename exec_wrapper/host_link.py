@@ -110,6 +110,8 @@ class HostLink:
         self._use_idle_time()
 
     def _use_idle_time(self) -> None:
+        if self._session.is_disk_closed:
+            return
         self._on_idle()
         self._session.emit_notices()
         if self._session.has_output:

@@ -21,6 +21,7 @@ from exec_wrapper.errors import UsageError
 Snapshot = Literal["concurrent", "blocking"]
 LANES_VARIABLE = "SPARE_LANES"
 LANES_MAX = 64
+UPDATER_VARIABLE = "SPARE_UPDATER"
 
 
 class RequestContext(NamedTuple):
@@ -72,6 +73,9 @@ class ServiceAdapter(Protocol):
 
     It may also have the generator `check_disk()`, which looks for damage in its files; see `scrub.steps`. That may be
     advanced in any thread, and also during reads and snapshots, but never during another call.
+
+    It may have the method `close_disk() -> None`, which leaves its files so that the next start is quick, also on a
+    copy of them. The call follows a sync, and then the domain is stopped. Only `close` may be called after it.
 
     It may have the method `limit_results` of `Rewindable` without the other two.
     """
@@ -229,6 +233,11 @@ class Selective(Protocol):
 
     def drop_overlay(self) -> None:
         """Empty the overlay."""
+
+
+def is_updater() -> bool:
+    """Return whether this domain only maintains a clean disk. It then gets no request, and needs no application."""
+    return bool(os.environ.get(UPDATER_VARIABLE))
 
 
 def configured_lanes() -> int:

@@ -18,6 +18,7 @@ from exec_wrapper.inbox import Inbox
 from exec_wrapper.lanes import Job, Request
 from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES, encode_executed, encode_frame
 from exec_wrapper.protocol.wire import (
+    CLOSE_TOKEN,
     DETACH_TOKEN,
     NOTICES_TOKEN,
     PROTOCOL_VERSION,
@@ -72,7 +73,7 @@ REPLY_TOO_LARGE = b"HTTP/1.1 502 Bad Gateway\r\nContent-Type: text/plain\r\nCont
 """Replaces a reply that does not fit in a frame. It is HTTP whatever protocol the service uses."""
 
 _DURING_READS = frozenset((Read, Ping, NextPart, CancelState))
-"""The frames that do not end a run of reads."""
+"""The frames that do not end a run of reads, unless they close the disk."""
 
 StartStream = Callable[[PartReader], StateStream]
 WaitForInput = Callable[[], None]
@@ -125,6 +126,8 @@ class Session:
         self._part_bytes_max = 0
         self._wants_updates = True
         self.wants_notices = False
+        self.is_disk_closed = False
+        """Whether the adapter's `close_disk` was called. Nothing may use the adapter afterwards."""
         self._scrubber: Scrubber | None = None
         self._handlers: dict[type, Callable[..., None]] = {
             Execute: self._execute,
@@ -160,6 +163,9 @@ class Session:
         """
         try:
             if self._messages:
+                if self.is_disk_closed or _closes_disk(self._messages[0]):
+                    self._close_disk(self._messages.popleft())
+                    return True
                 if self.has_lanes and self._stops_for_lanes(self._messages[0]):
                     return False
                 message = self._messages.popleft()
@@ -246,6 +252,20 @@ class Session:
             self._check_cursor("keep_warm")
         self._ping(message, may_scrub=True)
 
+    def _close_disk(self, message: ToWrapper) -> None:
+        """Handle the `Ping` that closes the disk, or any later frame."""
+        if not isinstance(message, Ping):
+            raise AdapterError(f"received {describe(message)} after the disk was closed")
+        if not self.is_disk_closed and hasattr(self._adapter, "close_disk"):
+            self._require_no_stream("the request to close the disk")
+            if self.reads.is_open:
+                self._end_reads()
+            self.is_disk_closed = True
+            self._adapter.close_disk()
+            self.emit_notices()
+            self.wants_notices = False
+        self.emit(encode_frame(Pong(message.token)))
+
     def _scrub(self, is_start: bool, may_work: bool) -> None:
         check_disk = getattr(self._adapter, "check_disk", None)
         if check_disk is None:
@@ -292,7 +312,7 @@ class Session:
         schedule, self.awaits_lane = self.reads.schedule, False
         while self._messages:
             message = self._messages[0]
-            if isinstance(message, (Ping, NextPart, CancelState)):
+            if isinstance(message, (Ping, NextPart, CancelState)) and not _closes_disk(message):
                 self._handlers[type(message)](self._messages.popleft())
             elif isinstance(message, (Sync, SyncBefore)) and schedule.has_room and not schedule.is_idle:
                 self._messages.popleft()
@@ -543,6 +563,10 @@ class Session:
 
     def _unexpected_part(self, message: SetPart) -> None:
         raise ProtocolError(f"received {describe(message)} without SetState")
+
+
+def _closes_disk(message: ToWrapper) -> bool:
+    return type(message) is Ping and message.token == CLOSE_TOKEN
 
 
 def describe(message: ToWrapper) -> str:

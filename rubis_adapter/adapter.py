@@ -13,7 +13,7 @@ the in-memory value to the database.
 """
 
 import selectors
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -135,6 +135,7 @@ class RubisAdapter:
         request_timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,
         lanes: int = 1,
         lane_sockets: Sequence[Path] = (),
+        close_disk: Callable[[], None] = lambda: None,
     ) -> None:
         """Start listening for updates, and read the cursor from the database.
 
@@ -144,7 +145,9 @@ class RubisAdapter:
           web_account: the account that runs the application.
           lanes: the number of workers that the application server runs.
           lane_sockets: the socket for each lane's requests; by default, `web_socket` for all.
+          close_disk: shuts the tiers down; see `ServiceAdapter`.
         """
+        self.close_disk = close_disk
         self._engine = engine
         self._is_closed = False
         self.lanes = lanes

@@ -15,7 +15,7 @@ from typing import Final
 from exec_wrapper.main import run
 from exec_wrapper.python_defaults import keep_guest_defaults
 from exec_wrapper.restoring import after_restore
-from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes
+from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes, is_updater
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import RubisError
@@ -34,7 +34,7 @@ class ReplicaOfRubis:
     def __init__(self, configuration: ServiceConfiguration) -> None:
         """Prepare the replica without starting it."""
         self._update_socket = configuration.run_dir / "updates" / "updates.sock"
-        self._lanes = configuration.lanes
+        self._lanes, self._is_updater = configuration.lanes, configuration.is_updater
         self.processes = ServiceProcesses(configuration, self._update_socket)
         self._adapter: RubisAdapter | None = None
 
@@ -62,6 +62,7 @@ class ReplicaOfRubis:
             account,
             lanes=self._lanes,
             lane_sockets=self.processes.lane_sockets,
+            close_disk=self._close_disk,
         )
         return self._adapter
 
@@ -70,6 +71,12 @@ class ReplicaOfRubis:
         if self._adapter is not None:
             self._adapter.close()
             self._adapter = None
+
+    def _close_disk(self) -> None:
+        self.close_adapter()
+        if self._is_updater:
+            self.processes.database.tidy()
+        self.processes.stop()
 
     def stop(self) -> None:
         """Close the adapter and shut the tiers down cleanly."""
@@ -96,12 +103,13 @@ def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
         options.web_account,
         is_bound=True,
         lanes=configured_lanes(),
+        is_updater=is_updater(),
     )
     replica = ReplicaOfRubis(configuration)
     signal.signal(signal.SIGTERM, _end)
     try:
         replica.start()
-        replica.adapter.warm_up(WARM_UP_REQUESTS)
+        replica.adapter.warm_up(() if configuration.is_updater else WARM_UP_REQUESTS)
         # An emulator does not save its translated code. One page with a query brings back most of it.
         after_restore(lambda: replica.adapter.warm_up([page for page in WARM_UP_REQUESTS if b"ViewItem" in page]))
         return serve(replica.adapter, options.link, options.image)

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from exec_wrapper.adapters.outside.store import OutsideStore
+from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol.description import Description, live_directories
 from exec_wrapper.stores.files import store as files
 from exec_wrapper.stores.migration_mark import MigrationMark
@@ -17,9 +18,18 @@ STORE_KINDS = ("files", "mariadb", "postgresql", "redis", "sql")
 
 
 def make_state(description: Description, is_resumable: bool = False) -> ServiceState:
-    """Return the state for an operation outside a cell, not yet opened. The caller keeps the application stopped."""
+    """Return the state for work without requests, not yet opened. The caller keeps the application stopped."""
     live = live_directories(description) if is_resumable else None
     return ServiceState(Path(description.state_directory), make_stores(description), nullcontext, live_directories=live)
+
+
+def require_format(description: Description, state_format: int) -> None:
+    """Raise `AdapterError` unless the image can read and write snapshots of this format."""
+    if state_format != description.state_format:
+        raise AdapterError(
+            f"the cell's state has format {state_format}, and this image of {description.name} has format "
+            f"{description.state_format}; see `spare service upgrade`"
+        )
 
 
 def make_stores(description: Description) -> list[Store]:

@@ -290,6 +290,10 @@ class RecordAdapter:
         self.drop_overlay()
         self._table.close()
 
+    def close_disk(self) -> None:
+        """See `ServiceAdapter`. Closing moves SQLite's log into its file, so the next start has no log to read."""
+        self.close()
+
     def _save_refusal(self) -> None:
         """Only a warning depends on the file, so a failure must not stop the replica. The next call tries again."""
         if self._saved_refusal != self._refused_at_bytes:

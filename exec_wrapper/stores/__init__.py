@@ -9,7 +9,8 @@ An unmodified service commits in several stores, so no cursor is atomic with its
 one journal, a snapshot followed by updates, from which any store can be rebuilt. When the updates outgrow the snapshot
 and 8 MiB, a new snapshot replaces both. A start rebuilds directories and Redis. MariaDB and PostgreSQL instead recover
 from their own files, and undo what has happened since the last sync (`resume_point`); if they cannot, they are rebuilt
-too. There is no clean stop, so every start takes the path of a start after a power cut.
+too. Only if the manager has had the disk closed does a start keep the directories, and every database whose content
+survives a shutdown. Any other start takes the path of a start after a power cut.
 
 Rebuilding and compacting take time in proportion to the state, and the replica executes nothing meanwhile. The disk
 needs up to five times the state: the live stores, the shadow copy against which files are compared, the snapshot, the

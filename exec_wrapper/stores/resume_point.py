@@ -5,6 +5,10 @@ returns the databases to their marks, and applies the journal's updates from tha
 rebuilt, so the file also lists the spans of the journal that concern them.
 
 The file is only a shortcut. If it is missing, is damaged or belongs to another journal, all stores are rebuilt.
+
+A *closed disk* has a second such file, `CLOSED_FILE`. It is written when the servers have shut down and all files are
+synced, and has the notes of all stores that can be kept then (see `ClosableStore`) in place of marks. It is true only
+until something changes, so a start deletes it first.
 """
 
 import json
@@ -17,7 +21,7 @@ from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.journal import START, Journal, Position, Span, replace_file
 from exec_wrapper.stores.service_encoding import is_record, split_update, store_named_by
 
-RESUME_FILE = "resume-point"
+RESUME_FILE, CLOSED_FILE = "resume-point", "closed-point"
 _GAP_BYTES_MIN = 1 << 18
 """Spans that are closer are joined. That limits their number to about 4,000 per GiB of journal."""
 
@@ -38,6 +42,8 @@ class ResumePoint(NamedTuple):
     """The end of the journal's last commit at or below the cursor of the marks. A start reads all that follows."""
     spans: list[Span]
     """What the stores without a mark need of the journal before `tail`."""
+    extra_bytes: int = 0
+    """Only on a closed disk: the sum of `WeighingStore.extra_bytes` over the journal's updates."""
 
 
 def locate(marks: Marks, journal: Journal, names: Sequence[str], previous: ResumePoint | None) -> ResumePoint:
@@ -69,20 +75,20 @@ def _add(spans: list[Span], span: Span) -> None:
     spans.append(span)
 
 
-def write_point(directory: Path, point: ResumePoint) -> None:
+def write_point(path: Path, point: ResumePoint) -> None:
     """Replace the file atomically and durably."""
-    text = json.dumps(point).encode()
-    replace_file(directory / RESUME_FILE, b"%d %s" % (zlib.crc32(text), text))
+    text = json.dumps(point if point.extra_bytes else point[:-1]).encode()
+    replace_file(path, b"%d %s" % (zlib.crc32(text), text))
 
 
-def read_point(directory: Path) -> ResumePoint | None:
+def read_point(path: Path) -> ResumePoint | None:
     """Return None if the file is missing or damaged."""
     try:
-        checksum, _, text = (directory / RESUME_FILE).read_bytes().partition(b" ")
+        checksum, _, text = path.read_bytes().partition(b" ")
     except OSError:
         return None
     if not text or checksum != b"%d" % zlib.crc32(text):
         return None
-    marks, snapshot_end, tail, spans = json.loads(text)
+    marks, snapshot_end, tail, spans, *rest = json.loads(text)
     spans = [Span(Position(*start), Position(*end)) for start, end in spans]
-    return ResumePoint(Marks(*marks), Position(*snapshot_end), Position(*tail), spans)
+    return ResumePoint(Marks(*marks), Position(*snapshot_end), Position(*tail), spans, *rest)

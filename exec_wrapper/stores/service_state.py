@@ -4,7 +4,8 @@ The durable state is the journal file, which holds a snapshot and the settled up
 journal's cursor and `cursor()` are pending: they are kept with their undo data, and the next start omits them. A start
 returns the SQL databases to the `resume_point`, and rebuilds the other stores, and any database that cannot resume. In
 case a rebuild fails, each change is also flushed to the live stores' own files before it is reported, and a rebuild
-keeps those files until it has caught up with them (`live_copies`).
+keeps those files until it has caught up with them (`live_copies`). After `close_disk`, the next start keeps the files
+of the directories too, and of databases that would not survive a crash.
 
 Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates. A
 store is in `_unknown` while it is being changed, and stays there if the change fails. Until it is rebuilt, nothing is
@@ -38,7 +39,15 @@ from exec_wrapper.stores.journal import Journal, JournalError, Span, remove_file
 from exec_wrapper.stores.live_copies import CURSOR_FILE, LiveCopies, decode_cursor
 from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.pending import PendingChanges
-from exec_wrapper.stores.resume_point import RESUME_FILE, Marks, ResumePoint, locate, read_point, write_point
+from exec_wrapper.stores.resume_point import (
+    CLOSED_FILE,
+    RESUME_FILE,
+    Marks,
+    ResumePoint,
+    locate,
+    read_point,
+    write_point,
+)
 from exec_wrapper.stores.service_encoding import (
     STATE_FORMAT,
     checked_fields,
@@ -52,6 +61,7 @@ from exec_wrapper.stores.service_encoding import (
 from exec_wrapper.stores.store import (
     Change,
     CheckedStore,
+    ClosableStore,
     DatabaseStore,
     LimitedStore,
     MigratingStore,
@@ -70,6 +80,8 @@ _logger = logging.getLogger(__name__)
 
 COMPACTION_BYTES_MIN = 8 << 20
 """A journal with fewer bytes of updates is not compacted, however small its snapshot is."""
+_EARLY_COMPACTION = 4
+"""An updater compacts so many times earlier than a replica would, which spares its clones that work."""
 JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"
 _HOST_FAILURES = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ENOMEM)
 
@@ -93,6 +105,9 @@ class DatabaseServers(Protocol):
 
     def kill_databases(self) -> None:
         """Kill all that are running."""
+
+    def shut_down_database(self, name: str, number: int) -> None:
+        """Send a signal to a server, and wait for its exit. Raise unless it reports success."""
 
 
 @runtime_checkable
@@ -157,7 +172,14 @@ class ServiceState:
             for name, store in self.stores.items()
             if isinstance(store, ResumableStore) and name in self._copies.directories
         }
+        self._closable = {
+            name: store
+            for name, store in self.stores.items()
+            if isinstance(store, ClosableStore) and name in self._copies.directories
+        }
         self._point: ResumePoint | None = None
+        self._closed_point: ResumePoint | None = None
+        """The one from which this run has started, while the journal is the same."""
         self._next_marks: Marks | None = None
         """Marks that include pending changes. They become the resume point once those are settled."""
         self._unflushed: set[str] = set()
@@ -178,22 +200,58 @@ class ServiceState:
 
     def start(self, servers: DatabaseServers) -> None:
         """Start the databases and open the state at the journal's cursor. Resume if possible, and otherwise rebuild."""
-        point = read_point(self._directory)
-        if point is None or not self._try_to_resume(point, servers):
+        point, closed = (read_point(self._directory / name) for name in (RESUME_FILE, CLOSED_FILE))
+        remove_file(self._directory / CLOSED_FILE)
+        if not self._try_to_resume(point, closed, servers):
             self.start_databases(servers.start_databases)
             self.open()
         self._advance_resume_point()
 
-    def _try_to_resume(self, point: ResumePoint, servers: DatabaseServers) -> bool:
+    def _try_to_resume(self, point: ResumePoint | None, closed: ResumePoint | None, servers: DatabaseServers) -> bool:
         try:
-            self._resume(point, servers)
+            if closed is not None:
+                kept = self._take_up(closed, point, servers)
+            elif point is not None:
+                self._resume(point, servers)
+                kept = list(point.marks.by_store)
+            else:
+                return False
         except Exception as error:  # noqa: BLE001 - whatever the cause, the rebuild replaces the content
             _logger.warning("rebuilding the database, because it cannot resume: %s", _describe(error))
             self.close()
             servers.kill_databases()
             return False
-        _logger.info("resumed at request %d without a rebuild: %s", self._cursor, ", ".join(point.marks.by_store))
+        _logger.info("resumed at request %d without a rebuild: %s", self._cursor, ", ".join(kept))
         return True
+
+    def _take_up(self, closed: ResumePoint, point: ResumePoint | None, servers: DatabaseServers) -> list[str]:
+        """Open a closed disk, and return the stores that have kept their files. Rebuild the others."""
+        cursor, notes = closed.marks
+        self._read_journal(closed)
+        if self._cursor != cursor:
+            raise JournalError(f"the journal has changed since the disk was closed at request {cursor}")
+        databases = [name for name in notes if name not in self._file_names]
+        for name in databases:
+            self._copies.prepare_resume(name)
+        self.start_databases(partial(servers.start_databases, databases), databases)
+        for name, store in self.stores.items():
+            try:
+                if name in notes:
+                    self._closable[name].take_up(notes[name])
+                    self._unknown.remove(name)
+            except StoreError as error:
+                if name in databases:
+                    raise
+                _logger.warning("rebuilding the store %s: %s", name, error)
+            if name in self._unknown:
+                store.open()
+        self._unflushed.update(databases)
+        kept = [name for name in notes if name not in self._unknown]
+        self._rebuild(closed.spans if len(kept) == len(notes) else ())
+        self._maybe_release()
+        self._closed_point, self._extra_bytes = closed, closed.extra_bytes
+        self._point = point if databases and point and point.snapshot_end == closed.snapshot_end else None
+        return kept
 
     def _resume(self, point: ResumePoint, servers: DatabaseServers) -> None:
         """Return the databases to their marks and replay the later updates. Rebuild the other stores."""
@@ -259,11 +317,40 @@ class ServiceState:
         self._journal = self._pending = None
         self._close_stores()
 
+    def close_disk(self, servers: DatabaseServers, tidies: bool) -> None:
+        """Leave the disk so that the next start rebuilds as little as possible. Only `close` may follow.
+
+        No process of the service may be running. If a change is pending, the next start must undo it, and so takes the
+        same path as after a crash. It also does if this is interrupted.
+
+        Args:
+            tidies: whether to do the upkeep that an updater would otherwise leave to each of its clones.
+        """
+        self.check_unchanged()
+        if self._open_pending.since(self._open_journal.cursor):
+            return
+        self._cursor = self._open_journal.cursor
+        if tidies:
+            self._maybe_compact(self._cursor, _EARLY_COMPACTION)
+        self._advance_resume_point()
+        notes = {}
+        for name, store in self._closable.items():
+            if tidies and hasattr(store, "tidy"):
+                store.tidy()
+            if note := store.leave():
+                notes[name] = note
+            if note and hasattr(store, "shutdown_signal"):
+                servers.shut_down_database(name, store.shutdown_signal)
+                self._copies.sync(name)
+        point = locate(Marks(self._cursor, notes), self._open_journal, self._names, self._closed_point)
+        write_point(self._directory / CLOSED_FILE, point._replace(extra_bytes=self._extra_bytes))
+
     def _read_journal(self, point: ResumePoint | None = None) -> None:
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             sync_directory(self._directory.parent)
             (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
+            remove_file(self._directory / CLOSED_FILE)
             if (self._directory / JOURNAL).exists():
                 known = (point.snapshot_end, point.tail) if point else ()
                 self._journal = Journal.recover(self._directory / JOURNAL, *known)
@@ -490,7 +577,7 @@ class ServiceState:
             self._drop_resume_point()
             return
         self._point, self._next_marks = locate(marks, self._open_journal, self._names, self._point), None
-        write_point(self._directory, self._point)
+        write_point(self._directory / RESUME_FILE, self._point)
         if not self._copies.has_kept:  # Otherwise a rescue may need an earlier mark.
             for name, mark in marks.by_store.items():
                 self._resumable[name].release_before(mark)
@@ -517,14 +604,15 @@ class ServiceState:
         if self._copies.has_kept and not self._unknown:
             self._flush(self._cursor)
 
-    def _maybe_compact(self, cursor: int) -> None:
-        """Replace the journal with a new snapshot once its updates are larger than its snapshot.
+    def _maybe_compact(self, cursor: int, weight: int = 1) -> None:
+        """Replace the journal with a new snapshot once its updates, times `weight`, are larger than its snapshot.
 
         Under steady load some change is always tentative, so the live stores are ahead of `cursor`. The snapshot is
         therefore taken at `cursor()` and installed by the first sync that reaches it. A rewind below it discards it.
         """
         journal = self._open_journal
-        is_long = journal.update_bytes + self._extra_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
+        update_bytes = journal.update_bytes + self._extra_bytes
+        is_long = weight * update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
         # The disk has room for either a kept copy or a second snapshot; see docs/install.md#disk.
         is_due = self.may_compact and not self._copies.has_kept and (is_long or self._has_migrated)
         try:
@@ -768,7 +856,7 @@ class ServiceState:
         """Switch to the next journal. After a failure, either file may be the durable one, so neither is written to."""
         assert self._next_journal is not None
         self._drop_resume_point()
-        self._extra_bytes, self._is_compaction_late = 0, False
+        self._extra_bytes, self._is_compaction_late, self._closed_point = 0, False, None
         previous, installed = self._journal, self._next_journal
         self._journal = self._next_journal = None
         if previous is not None:

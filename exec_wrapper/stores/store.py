@@ -124,6 +124,29 @@ class ResumableStore(Protocol):
 
 
 @runtime_checkable
+class ClosableStore(Protocol):
+    """A `Store` that a start can keep if the disk was closed, even if a crash would have damaged it.
+
+    One with a server has the attribute `shutdown_signal`, after which that server needs no recovery. It may have the
+    method `tidy`, which does the upkeep for which the server of an updater does not run long enough.
+    """
+
+    def leave(self) -> str | None:
+        """Close the store, in which nothing has changed since the last `capture` or `apply`.
+
+        Returns:
+            What `take_up` needs, or None if a shutdown loses content. The caller syncs the files of a server.
+        """
+
+    def take_up(self, note: str) -> None:
+        """Like `open`, for the files that `leave` has left, or for a copy of them.
+
+        Raises:
+            CannotResume: they are not the same.
+        """
+
+
+@runtime_checkable
 class CheckedStore(Protocol):
     """A `Store` that can find damage in its own files."""
 

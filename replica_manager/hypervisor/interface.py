@@ -52,6 +52,11 @@ class DomainSpec:
     has_common_processor: bool = True
     """Whether a virtual machine gets the model of `system.processor`; see `manifest.COMMON_PROCESSOR`."""
 
+    @property
+    def wrapper_variables(self) -> dict[str, str]:
+        """The settings that every driver puts into the wrapper's environment."""
+        return {"SPARE_LANES": str(self.lanes)} | ({"SPARE_UPDATER": "1"} if self.is_updater else {})
+
 
 @dataclass(frozen=True, slots=True)
 class DomainObservation:

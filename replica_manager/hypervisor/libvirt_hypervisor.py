@@ -308,7 +308,7 @@ class LibvirtHypervisor:
 
     async def _restore(self, record: MachineRecord, run: MachineRun, spec: DomainSpec, xml: str) -> bool:
         """Try to start a fresh domain without a boot. Failed attempts have other UUIDs, so they cause no events."""
-        if self._restorer is None or spec.reuse_disk or record.was_started:
+        if self._restorer is None or spec.reuse_disk or spec.is_updater or record.was_started:
             return False
         loop = asyncio.get_running_loop()
 

@@ -219,7 +219,7 @@ class SubprocessHypervisor:
             with listen_on(spec.channel_path) if child.is_sandbox else contextlib.nullcontext() as listener:
                 child.pid = spawn_in_session(
                     command,
-                    {**os.environ, "SPARE_LANES": str(spec.lanes), **spec.environment},
+                    {**os.environ, **spec.wrapper_variables, **spec.environment},
                     file_actions=[
                         (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
                         (os.POSIX_SPAWN_OPEN, 1, str(spec.console_path), append, 0o600),
@@ -310,7 +310,7 @@ def _filled_in(spec: DomainSpec) -> Iterable[str]:
 
 def _sandboxed(spec: DomainSpec) -> Iterable[str]:
     told = {"SPARE_IMAGE": spec.image, "SPARE_DOMAIN": spec.domain_id, "SPARE_LINK": f"fd:{_CHANNEL_DESCRIPTOR}"}
-    return sandbox_command(spec.disk_path, INIT, {**told, "SPARE_LANES": str(spec.lanes), **spec.environment})
+    return sandbox_command(spec.disk_path, INIT, {**told, **spec.wrapper_variables, **spec.environment})
 
 
 def _state_of(pid: int) -> DomainState:

@@ -43,6 +43,9 @@ class DatabaseTier(TierServer, ABC):
     def create_tables(self) -> None:
         """Create the empty tables in a started database."""
 
+    def tidy(self) -> None:
+        """Before `stop`, do the upkeep for which the server of an updater does not run long enough."""
+
     @abstractmethod
     def administrator_url(self) -> URL:
         """Return the database URL for the adapter and for loading data."""

@@ -57,6 +57,11 @@ class MariaDbServer(DatabaseServer):
     def application_url(self) -> URL:
         return self._url(APPLICATION_USER)
 
+    def tidy(self) -> None:
+        """Make the shutdown purge the old versions of rows."""
+        with pymysql.connect(unix_socket=self._socket, user=ADMINISTRATOR) as connection, connection.cursor() as cursor:
+            cursor.execute("SET GLOBAL innodb_fast_shutdown = 0")
+
     @property
     def _socket(self) -> str:
         return str(self._run_dir / "mariadb.sock")

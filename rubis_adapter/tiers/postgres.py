@@ -8,6 +8,7 @@ from typing import Final
 import psycopg
 from sqlalchemy import URL
 
+from exec_wrapper.stores.postgresql.vacuum import due_vacuums
 from rubis_adapter.tiers.database_server import APPLICATION_USER, DATABASE, DatabaseServer
 from rubis_adapter.tiers.tier_process import find_program
 
@@ -49,6 +50,11 @@ class PostgresServer(DatabaseServer):
     def application_url(self) -> URL:
         return self._url(APPLICATION_USER)
 
+    def tidy(self) -> None:
+        with self._connect(DATABASE) as connection:
+            for statement in due_vacuums(lambda query: connection.execute(query.encode()).fetchall(), analyzes=True):
+                connection.execute(statement.encode())
+
     def _url(self, user: str) -> URL:
         return URL.create("postgresql+psycopg", username=user, database=DATABASE, query={"host": str(self._run_dir)})
 
@@ -72,8 +78,8 @@ class PostgresServer(DatabaseServer):
         arguments = [part for name, value in settings.items() for part in ("-c", f"{name}={value}")]
         return (_program("postgres"), "-D", str(self._data_dir), *arguments)
 
-    def _connect(self) -> psycopg.Connection[tuple[object, ...]]:
-        return psycopg.connect(host=str(self._run_dir), user=ADMINISTRATOR, dbname="postgres", autocommit=True)
+    def _connect(self, database: str = "postgres") -> psycopg.Connection[tuple[object, ...]]:
+        return psycopg.connect(host=str(self._run_dir), user=ADMINISTRATOR, dbname=database, autocommit=True)
 
     def _answers(self) -> bool:
         try:

@@ -60,6 +60,8 @@ class ServiceConfiguration:
     """See `Account.is_bound`."""
     lanes: int = 1
     """How many reads can execute at the same time. Each lane is a worker process with a database connection."""
+    is_updater: bool = False
+    """Whether only the database runs."""
 
 
 def database_server(configuration: ServiceConfiguration) -> DatabaseTier:
@@ -117,6 +119,8 @@ class ServiceProcesses:
             self.web = web_server(run_dir, self.web_account, self.application.socket, configuration.lanes)
             self.lane_sockets = [self.web.socket] * configuration.lanes
             self._tiers.append(self.web)
+        if configuration.is_updater:
+            self._tiers = [self.database]
 
     def start(self) -> None:
         """Start all tiers on an existing data directory, and wait until requests can be served.

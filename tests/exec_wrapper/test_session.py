@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from exec_wrapper.errors import AdapterError, ProtocolError
 from exec_wrapper.protocol.framing import encode_frame
 from exec_wrapper.protocol.wire import (
+    CLOSE_TOKEN,
     WARM_TOKEN,
     Applied,
     ApplyUpdates,
@@ -142,6 +143,22 @@ def test_a_warm_up_is_answered_even_if_it_fails_and_is_left_out_during_a_snapsho
     answers = conversation.say(HELLO, Ping(1), Ping(WARM_TOKEN), TakeState(0, 1, 3), Ping(WARM_TOKEN))
     assert answers[1:] == [Pong(1), Pong(WARM_TOKEN), Pong(WARM_TOKEN)]
     assert adapter.warm_count == 1
+
+
+def test_the_disk_is_closed_once_and_only_pings_may_follow() -> None:
+    class Closing(RecordingAdapter):
+        close_count = 0
+
+        def close_disk(self) -> None:
+            self.close_count += 1
+
+    assert greeted().say(Ping(CLOSE_TOKEN)) == [Pong(CLOSE_TOKEN)]
+    conversation = Conversation(adapter := Closing())
+    answers = conversation.say(HELLO, Sync(), Ping(CLOSE_TOKEN), Ping(CLOSE_TOKEN), Ping(WARM_TOKEN))
+    assert answers[1:] == [Synced(1), Pong(CLOSE_TOKEN), Pong(CLOSE_TOKEN), Pong(WARM_TOKEN)]
+    assert adapter.close_count == 1
+    with pytest.raises(AdapterError, match="Execute after the disk was closed"):
+        conversation.say(execute(1))
 
 
 # ── the feed ──

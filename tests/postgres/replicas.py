@@ -23,6 +23,7 @@ from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
 from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.server import sql_server
+from exec_wrapper.adapters.updater import UpdaterAdapter
 from exec_wrapper.protocol.checked_requests import encode_mark, without_mark
 from exec_wrapper.protocol.description import Command, Description
 from exec_wrapper.protocol.sql import extras, requests
@@ -224,6 +225,20 @@ class Replicas:
         former, self.adapters[0] = self.adapters[0], self._open(self.descriptions[0])
         del self._lanes[former], former
         gc.collect()  # An adapter's shared pages keep dozens of descriptors, and `select` takes none above 1,023.
+
+    def restart_from_updater(self, updates: list[SequencedUpdate]) -> None:
+        """Close the passive replica's disk, let an updater apply each update in a run of its own, and start again."""
+        adapter, description = self.adapters[2], self.descriptions[2]
+        del self._lanes[adapter]
+        for update in (*updates, None):
+            adapter.sync()
+            adapter.close_disk()
+            adapter.close()
+            if update:
+                adapter = UpdaterAdapter(description)
+                adapter.apply_updates([update], update.sequence)
+        self.adapters[2] = self._open(description)
+        gc.collect()
 
     def configure(self, settings: dict[str, str]) -> None:
         """Restart all replicas on their disks, with other settings of the server."""

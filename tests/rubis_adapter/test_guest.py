@@ -9,7 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.protocol.wire import Execute, Executed, Hello, WrapperHello
+from exec_wrapper.protocol.wire import (
+    CLOSE_TOKEN,
+    ApplyUpdates,
+    Execute,
+    Executed,
+    Hello,
+    Ping,
+    Pong,
+    Sync,
+    WrapperHello,
+)
+from exec_wrapper.service_adapter import UPDATER_VARIABLE
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.rubis_adapter.guest_link import DEADLINE_SECONDS, Manager, group_members
 from tests.rubis_adapter.replicas import KINDS, Replicas
@@ -53,3 +64,25 @@ def test_a_guest_serves_and_ends_with_all_its_tiers(directory: Path, kind: Datab
         os.kill(guest.pid, number)
         guest.wait(DEADLINE_SECONDS)
     until(lambda: not group_members(guest.pid), "all tiers have ended")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_updater_runs_only_the_database_and_shuts_it_down(directory: Path, kind: DatabaseKind) -> None:
+    link = directory / "link.sock"
+    command = [sys.executable, "-m", "rubis_adapter.guest", "--link", f"unix:{link}", "--database", kind]
+    command += ["--data-dir", str(directory / "data"), "--run-dir", str(directory / "run")]
+    for cursor, is_updater in ((1, "1"), (8, "")):
+        guest = subprocess.Popen(command, start_new_session=True, env={**os.environ, UPDATER_VARIABLE: is_updater})
+        manager = Manager(link)
+        try:
+            assert manager.ask(Hello(bytes(16), 2**24, 2**18)).cursor == cursor
+            assert (directory / "run/web").exists() != bool(is_updater)
+            manager.ask(ApplyUpdates(cursor - 1, cursor + 6, ()))
+            manager.ask(Sync())
+            assert manager.ask(Ping(CLOSE_TOKEN)) == Pong(CLOSE_TOKEN)
+            until(lambda guest=guest: len(group_members(guest.pid)) == 1, "only the wrapper is left")
+        finally:
+            manager.close()
+            guest.kill()
+            guest.wait(DEADLINE_SECONDS)
+        link.unlink(missing_ok=True)

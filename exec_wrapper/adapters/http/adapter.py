@@ -40,7 +40,7 @@ class GenericAdapter:
         self.apply_updates, self.rewind = upkeep.apply_updates, upkeep.rewind
         self.take_state, self.set_state = upkeep.take_state, upkeep.set_state
         self.cursor, self.sync_before, self.check_disk = upkeep.cursor, upkeep.sync_before, upkeep.check_disk
-        self.use_notice_sender = upkeep.use_notice_sender
+        self.use_notice_sender, self.close_disk = upkeep.use_notice_sender, upkeep.close_disk
         self._losses = LossNotices(cast(OutsideStore, self._state.stores[OUTSIDE_STORE]))
         try:
             upkeep.start()

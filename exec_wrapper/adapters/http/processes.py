@@ -19,6 +19,7 @@ from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.exchange import accepts_connections
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.process_table import descendants, inspect, kill_all, open_paths
+from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Process
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 
@@ -104,6 +105,13 @@ class ServiceProcess:
             with suppress(subprocess.TimeoutExpired):
                 self._child.wait(STOP_TIMEOUT_S)
         self.kill()
+
+    def shut_down(self, number: int) -> None:
+        """Send a signal, and wait for the exit however long that takes. Raises `AdapterError` after a failure."""
+        assert self._child is not None, "the process was never started"
+        self._child.send_signal(number)
+        if status := self._child.wait():
+            raise AdapterError(f"process {self.spec.name!r} has ended its shutdown with status {status}")
 
     def kill(self) -> None:
         """Kill the process and its descendants."""

@@ -294,6 +294,10 @@ class Service:
         for process in self._databases:
             process.kill()
 
+    def shut_down_database(self, name: str, number: int) -> None:
+        """See `DatabaseServers`."""
+        next(process for process in self._databases if process.spec.name == name).shut_down(number)
+
     def expire_caches(self) -> None:
         """Note that the stores change without the application. A process that starts later is not affected."""
         for process in self._application:

@@ -31,9 +31,8 @@ from exec_wrapper.adapters.http.notifications import HeldNotifications
 from exec_wrapper.adapters.http.service import Service, own_request
 from exec_wrapper.adapters.outside.exits import ServiceExits
 from exec_wrapper.adapters.shim import LANES_MAX
-from exec_wrapper.adapters.state import make_stores
+from exec_wrapper.adapters.state import make_stores, require_format
 from exec_wrapper.adapters.strays import Strays
-from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Description, live_directories
 from exec_wrapper.protocol.wire import (
@@ -152,6 +151,17 @@ class Upkeep:
             self._forget_from(0)
             self.lanes.close()
             self.service.stop_application()
+
+    def close_disk(self) -> None:
+        """See `ServiceAdapter`. The application is killed, because whatever it wrote on its way out would be undone."""
+        self.prepare_stores()
+        self._forget_from(0)
+        self.lanes.stop_additional()
+        self.service.kill_application()
+        self.end_statements()
+        self.revive_databases()
+        self.undo_strays()
+        self.state.close_disk(self.service, tidies=False)
 
     def _forget_from(self, sequence: int) -> None:
         if self.memory:
@@ -471,7 +481,7 @@ class Upkeep:
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         """See `ServiceAdapter`. The application is paused until the last part has been read."""
-        self._require_format(state_format)
+        require_format(self.description, state_format)
         self.prepare_stores()
         parts = self._snapshot_parts(part_bytes_max)
         next(parts)
@@ -491,7 +501,7 @@ class Upkeep:
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """See `ServiceAdapter`."""
-        self._require_format(state_format)
+        require_format(self.description, state_format)
         self.prepare_stores()
         self._forget_from(0)
         self.lanes.stop_additional()
@@ -530,10 +540,3 @@ class Upkeep:
     def check_disk(self) -> Check:
         """See `ServiceAdapter`."""
         return self.state.check_disk()
-
-    def _require_format(self, state_format: int) -> None:
-        if state_format != self.description.state_format:
-            raise AdapterError(
-                f"the cell's state has format {state_format}, and this image of {self.description.name} has format "
-                f"{self.description.state_format}; see `spare service upgrade`"
-            )

@@ -51,6 +51,10 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
         self._forget()
         super().open()
 
+    def take_up(self, note: str) -> None:
+        self._forget()
+        super().take_up(note)
+
     def capture(self) -> Change:
         was_written, self._was_written = self._was_written, False
         return super().capture() if was_written else Change(b"", b"")

@@ -109,6 +109,11 @@ class SqlAdapter:
         self.disconnect()
         self._upkeep.close()
 
+    def close_disk(self) -> None:
+        """See `ServiceAdapter`."""
+        self._settle()
+        self._upkeep.close_disk()
+
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         if request == checked.KEY_QUESTION:
             self._state.skip(context.sequence)

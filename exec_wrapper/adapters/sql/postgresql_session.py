@@ -581,6 +581,15 @@ class SqlSession(Session):
         for subject in (name, _OWN_TABLES, ""):
             self._changes[subject] += count * (20 if subject == STAGED and is_weighted else 1)
 
+    @property
+    def vacuum_counts(self) -> tuple[dict[str, int], dict[str, float]]:
+        """What decides when a vacuum is due."""
+        return self._changes, self._row_counts
+
+    @vacuum_counts.setter
+    def vacuum_counts(self, counts: tuple[dict[str, int], dict[str, float]]) -> None:
+        self._changes, self._row_counts = Counter(counts[0]), counts[1]
+
     def maintain(self) -> None:
         """Between transactions, vacuum and analyze what is due. Replicas with the same history do so together."""
         for name in [name for name, count in self._changes.items() if count >= self._due(name)]:

@@ -18,6 +18,7 @@ The store decides which change is prepared or ahead. Its parts do the work: `Sql
 
 # ruff: noqa: S608 - names are quoted by the server
 
+import json
 import threading
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -153,6 +154,16 @@ class SqlStore(BaseStore[SqlSession]):
     def mark(self) -> str | None:
         """See `ResumableStore`."""
         return None if self.ahead else super().mark()
+
+    def leave(self) -> str:
+        """See `ClosableStore`. The note has the counts towards the next vacuums, since an updater's runs are short."""
+        counts = self._session.vacuum_counts
+        return json.dumps([super().leave(), counts])
+
+    def take_up(self, note: str) -> None:
+        mark, counts = json.loads(note)
+        super().take_up(mark)
+        self._session.vacuum_counts = counts
 
     def begin_request(self, seed: bytes) -> None:
         """Do nothing. This store sorts the results of queries, so its tables need no canonical order."""

@@ -50,7 +50,7 @@ from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, c
 from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.stores.files.written import TRACKED_BYTES_MIN, WriteLog, Writes, WrittenBlocks
 from exec_wrapper.stores.journal import sync_directory
-from exec_wrapper.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 
 CHANGE_BYTES_MAX = 256 << 20
 """Limit on the content that one request may write, because it is held in memory. Above any limit on updates."""
@@ -76,7 +76,7 @@ class _Difference(NamedTuple):
 
 
 class FileStore:
-    """A `Store` over one directory. The directory's own mode, owner and time are not state."""
+    """A `ClosableStore` over one directory. The directory's own mode, owner and time are not state."""
 
     def __init__(
         self,
@@ -112,32 +112,61 @@ class FileStore:
 
     def open(self) -> None:
         """Copy the current content to the shadow, and start watching for changes."""
+        with self._reporting():
+            self._start_watching()
+            self._unsynced = {b""}
+            for path, entry in self._watch_tree():
+                self._unsynced.add(path)
+                is_file = entry.kind == FILE
+                for edit in content_edits(path, entry, self._tree.open_file(path)) if is_file else [Edit(path, entry)]:
+                    self._shadow.apply([edit])
+
+    def leave(self) -> str:
+        """See `ClosableStore`. The shadow stays on the disk."""
+        self.flush()
+        with self._reporting():
+            digest = self._shadow.save()
+        self._watch.close()
+        self._opened = None
+        return digest
+
+    def take_up(self, note: str) -> None:
+        """See `ClosableStore`. This compares the entries with the shadow, and leaves the content to `check_disk`."""
+        with self._reporting():
+            self._start_watching(note)
+            count = 0
+            for path, entry in self._watch_tree():
+                count += 1
+                if entry != self._shadow.entry(path):
+                    raise CannotResume(f"{display(self._tree.absolute(path))} has changed since the disk was closed")
+            if count != self._shadow.path_count:
+                raise CannotResume(f"{self._tree.root} has lost a file since the disk was closed")
+
+    def _start_watching(self, shadow_digest: str = "") -> None:
         self.close()
         root, shadow = self._tree.root.resolve(), self._shadow_directory.resolve()
         if root == shadow or root in shadow.parents or shadow in root.parents:
             raise StoreError(f"store {self.name!r}: {root} overlaps the wrapper's own directory {shadow}")
-        with self._reporting():
-            self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
-            if not keeps_times(self._tree.root):
-                raise StoreError(
-                    f"store {self.name!r}: the file system of {root} keeps only whole seconds, keeps no times after "
-                    "2038, or is mounted with strictatime; use another"
-                )
-            empty_shadow = Shadow(self._shadow_directory)
-            watch = FileWatch(self._tree, self._file_watches_max)
-            self._opened = (watch, empty_shadow, WrittenBlocks(self._tree, watch, self.write_log, shadow))
-            self._doubts = dict.fromkeys(self._mapped.read([b""]), CONTENT)
-            self._unsynced = {b""}
-            self._watch.add(b"")
-            self._merge_logs(self._tree.find_logs())
-            for path, entry in self._tree.walk():
-                self._unsynced.add(path)
-                if entry.kind == DIRECTORY:
-                    set_directory_time(self._tree.absolute(path))
-                self._watch_path(path, entry)
-                is_file = entry.kind == FILE
-                for edit in content_edits(path, entry, self._tree.open_file(path)) if is_file else [Edit(path, entry)]:
-                    self._shadow.apply([edit])
+        self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
+        if not keeps_times(self._tree.root):
+            raise StoreError(
+                f"store {self.name!r}: the file system of {root} keeps only whole seconds, keeps no times after "
+                "2038, or is mounted with strictatime; use another"
+            )
+        copies = Shadow(self._shadow_directory, shadow_digest)
+        watch = FileWatch(self._tree, self._file_watches_max)
+        self._opened = (watch, copies, WrittenBlocks(self._tree, watch, self.write_log, shadow))
+        self._doubts = dict.fromkeys(self._mapped.read([b""]), CONTENT)
+        self._watch.add(b"")
+        self._merge_logs(self._tree.find_logs())
+
+    def _watch_tree(self) -> Iterator[tuple[bytes, Entry]]:
+        """Watch every path, and yield it with its entry."""
+        for path, entry in self._tree.walk():
+            if entry.kind == DIRECTORY:
+                set_directory_time(self._tree.absolute(path))
+            self._watch_path(path, entry)
+            yield path, entry
 
     def close(self) -> None:
         """Remove the watches and the shadow."""

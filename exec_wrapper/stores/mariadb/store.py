@@ -20,6 +20,7 @@ IGNORE), so they are compared after every request; see `Catalog.current_status`.
 
 import hashlib
 import re
+import signal
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
@@ -54,6 +55,8 @@ from exec_wrapper.stores.store import CannotResume, Change, StoreError, UndoneCh
 
 _MARKED_LOG_BYTES_MAX = 128 << 20
 """Marks that need more of the binary log are dropped. That bounds the log, and the memory for reading it."""
+_LASTING_ENGINES = (INNODB, MERGE, b"MyISAM", b"Aria", b"CSV")
+"""Those whose tables survive a shutdown."""
 _MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
 """The first word of a statement that may move rows to new storage, but never changes them."""
 _MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
@@ -74,6 +77,7 @@ class MariaDbStore:
     """See `Store`. The server must run with the options of `sql_servers`. Implements `ResumableStore`."""
 
     kept_sessions: Collection[int] = ()
+    shutdown_signal = signal.SIGTERM
 
     def __init__(self, name: str, socket: str, database: str, user: str, password: str = "") -> None:
         self.name = name
@@ -109,6 +113,22 @@ class MariaDbStore:
     def release_before(self, mark: str) -> None:
         with self._errors():
             self._tracker.release_before(mark)
+
+    def tidy(self) -> None:
+        """See `ClosableStore`. The shutdown will purge the old versions of rows."""
+        with self._errors():
+            self._connection.query(b"SET GLOBAL innodb_fast_shutdown = 0")
+
+    def leave(self) -> str | None:
+        """See `ClosableStore`. With its usual setting, InnoDB would shut down as in a crash."""
+        with self._errors():
+            mark = self._tracker.last_mark()
+            self._connection.query(b"SET GLOBAL innodb_fast_shutdown = LEAST(@@innodb_fast_shutdown, 1)")
+        self.close()
+        return mark
+
+    def take_up(self, note: str) -> None:
+        self.resume(note, None)
 
     def close(self) -> None:
         if self._opened is not None:
@@ -339,6 +359,12 @@ class _Tracker:
         is_log_synced = self._connection.query(b"SELECT @@sync_binlog")[0][0] == b"1"
         if not is_log_synced or not all(map(_survives_crash, self._schema.tables.values())):
             self._history.clear()
+            return None
+        return self.last_mark()
+
+    def last_mark(self) -> str | None:
+        """Return a mark that is valid after a shutdown."""
+        if any(table.engine not in _LASTING_ENGINES for table in self._schema.tables.values()):
             return None
         self.flush()
         return self._history.mark(self._log.position, self._status.counters, self._fingerprint())

@@ -1,5 +1,6 @@
 """The operations that do not depend on how a PostgreSQL store replicates definitions: marks, syncs, checks, dumps."""
 
+import signal
 import string
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -56,6 +57,7 @@ class BaseStore(ABC, Generic[SessionT]):
     """The common part of `PostgreSqlStore` and `SqlStore`. Implements `Store`. Implements `ResumableStore`."""
 
     _rows: RowCapture[SessionT]
+    shutdown_signal = signal.SIGINT
 
     def __init__(self, name: str, socket_directory: str, database: str, user: str) -> None:
         self.name, self.socket_directory, self.database, self._user = name, socket_directory, database, user
@@ -114,6 +116,16 @@ class BaseStore(ABC, Generic[SessionT]):
             mark = self._history.mark(self._rows.sequences, self._captured_fingerprint())
         self.flush()
         return mark
+
+    def leave(self) -> str:
+        """See `ClosableStore`. The shutdown makes the mark durable."""
+        with self._connection.errors():
+            mark = self._history.mark(self._rows.sequences, self._captured_fingerprint())
+        self.close()
+        return mark
+
+    def take_up(self, note: str) -> None:
+        self.resume(note, None)
 
     def release_before(self, mark: str) -> None:
         with self._connection.errors():

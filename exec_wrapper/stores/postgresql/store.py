@@ -18,6 +18,7 @@ table is therefore rewritten in key order before the next request, unless it is 
 """
 
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from itertools import chain
@@ -36,8 +37,10 @@ from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE, locale_of_sche
 from exec_wrapper.stores.postgresql.migration import Migration, guess_plan, is_migration, migrate
 from exec_wrapper.stores.postgresql.rows import Effect, RowCapture, row_records, sequence_records
 from exec_wrapper.stores.postgresql.schema import print_schema, require_restorable, reveal_own_objects
-from exec_wrapper.stores.postgresql.session import Session, pin_settings
+from exec_wrapper.stores.postgresql.session import Session, is_operating_error, pin_settings
+from exec_wrapper.stores.postgresql.vacuum import due_vacuums
 from exec_wrapper.stores.sql_records import (
+    REORDERED_TABLE_BYTES_MAX,
     SCHEMA_CHANGE_BYTES_MAX,
     Records,
     Spool,
@@ -51,6 +54,10 @@ from exec_wrapper.stores.store import Change, StoreError, UnsupportedChange
 
 _RELOADS_MAX = 4
 """How often a new schema is printed and loaded again until its text stays the same. Usually once is enough."""
+_DEAD_BYTES_MAX = REORDERED_TABLE_BYTES_MAX // 16
+"""Updates rewrite a small table when they have deleted this much. Its dead rows would otherwise make it a large one."""
+_ROW_HEADER_BYTES = 28
+_DELETE = pack_fields([b"delete"])
 
 
 def make_store(name: str, options: Mapping[str, Any]) -> "PostgreSqlStore":
@@ -82,6 +89,8 @@ class PostgreSqlStore(BaseStore[Session]):
         self._journal: Records | None = None
         self._spool_directory: Path | None = None
         self._update_bytes_max = FRAME_BYTES_MAX
+        self._dead_bytes: Counter[str] = Counter()
+        """How much `defer` has deleted from each table since it has last reordered it."""
 
     def use_journal(self, records: Records, directory: Path) -> None:
         self._journal, self._spool_directory = records, directory
@@ -169,6 +178,36 @@ class PostgreSqlStore(BaseStore[Session]):
                 self.take_state(spool.add(migrate(snapshot, records))())
             return
         self._rows.apply(records)
+
+    def defer(self, update: bytes) -> None:
+        """See `Store`. Nothing is left to `apply`, but no request comes between settled updates to reorder tables."""
+        self.apply(update)
+        for record in unpack_fields(update):
+            if record.startswith(_DELETE):
+                _, name, *rows = unpack_fields(record)
+                self._dead_bytes[name.decode()] += sum(map(len, rows)) + _ROW_HEADER_BYTES * len(rows)
+        self._drop_dead_rows(_DEAD_BYTES_MAX)
+
+    def tidy(self) -> None:
+        """See `ClosableStore`. A vacuum moves no row. Nothing is analyzed, as on any replica."""
+        self._drop_dead_rows(0)
+        with self._connection.errors():
+            statements = due_vacuums(self._session.query, analyzes=False)
+            self._session.query("SET default_transaction_read_only = on")  # A BRIN index may call a function.
+            for statement in statements:
+                try:
+                    self._session.query(statement)
+                except psycopg2.Error as error:
+                    if is_operating_error(error) or str(error.pgcode).startswith("XX"):  # That class includes damage.
+                        raise
+            self._session.query("RESET default_transaction_read_only")
+
+    def _drop_dead_rows(self, bytes_max: int) -> None:
+        for name in [name for name, size in self._dead_bytes.items() if size > bytes_max]:
+            del self._dead_bytes[name]
+            with self._connection.errors():
+                if name in self._session.tables:
+                    self._session.reorder(name)
 
     def snapshot_records(self) -> Generator[bytes, None, None]:
         with self._connection.errors(), closing(Session(self.socket_directory, self.database)) as session:

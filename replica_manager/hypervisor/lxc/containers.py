@@ -245,7 +245,7 @@ def _add_boot(domain: ElementTree.Element, spec: DomainSpec) -> None:
     environment = {
         "SPARE_IMAGE": spec.image,
         "SPARE_DOMAIN": spec.domain_id,
-        "SPARE_LANES": str(spec.lanes),
+        **spec.wrapper_variables,
         "SPARE_LINK": f"fd:{CHANNEL_DESCRIPTOR}",
     }
     for name, value in environment.items():

@@ -93,8 +93,9 @@ def check_spec(spec: DomainSpec) -> None:
 
 def kernel_cmdline(spec: DomainSpec) -> str:
     """Return the kernel command line: the base options, the image and domain names, and the image's own options."""
-    lanes = f"SPARE_LANES={spec.lanes}"  # The kernel puts an unknown name without a dot into init's environment.
-    parts = [_BASE_CMDLINE, f"spare.image={spec.image}", f"spare.domain={spec.domain_id}", lanes, spec.cmdline]
+    # The kernel puts an unknown name without a dot into init's environment.
+    variables = [f"{name}={value}" for name, value in spec.wrapper_variables.items()]
+    parts = [_BASE_CMDLINE, f"spare.image={spec.image}", f"spare.domain={spec.domain_id}", *variables, spec.cmdline]
     return " ".join(part for part in parts if part)
 
 

@@ -145,6 +145,41 @@ def test_a_start_undoes_applied_captured_and_unfinished_requests_but_no_synced_o
 
 
 @pytest.mark.long
+def test_a_power_cut_around_a_closed_disk_leaves_the_synced_state(domain: Domain) -> None:
+    fragile = "TABLE v (n int) ENGINE=MyISAM" if domain.kind == "mariadb" else "UNLOGGED TABLE v (n int)"
+    domain.request("CREATE " + fragile, "INSERT INTO v VALUES (1)")
+    domain.state.sync()
+    synced = domain.content
+    domain.sql.disconnect()
+    domain.state.close_disk(domain.service, tidies=True)
+    assert domain.restart("power cut")
+    assert domain.content == synced
+    domain.request("DELETE FROM v")
+    assert not domain.restart("power cut")
+    assert domain.content == synced
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("step", ["tidy", "leave", "shut_down_database"])
+def test_a_power_cut_while_the_disk_is_closed_spares_the_database_a_rebuild(domain: Domain, step: str) -> None:
+    domain.request("INSERT INTO t (name) VALUES ('synced')")
+    domain.state.sync()
+    synced = domain.content
+    owner = domain.service if step == "shut_down_database" else domain.state.stores[domain.kind]
+    original = getattr(owner, step)
+
+    def interrupted(*arguments: object) -> None:
+        original(*arguments)
+        raise InterruptedError
+
+    setattr(owner, step, interrupted)
+    with pytest.raises(InterruptedError):
+        domain.state.close_disk(domain.service, tidies=True)
+    assert domain.restart("power cut")
+    assert domain.content == synced
+
+
+@pytest.mark.long
 def test_a_mark_after_a_request_that_is_rewound_is_never_used(domain: Domain) -> None:
     domain.request("INSERT INTO t (name) VALUES ('settled')")
     void = domain.request("INSERT INTO t (name) VALUES ('void')")

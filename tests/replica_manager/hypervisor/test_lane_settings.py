@@ -1,5 +1,6 @@
 """`vcpus` and `lanes` on their way from the configuration file to a domain."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -29,6 +30,12 @@ def test_lanes_default_to_the_number_of_processors(tmp_path: Path, lines: str, v
     spec = DomainSpecs(configured(tmp_path, lines), 0).make(DomainId("s0.g1"), 0)
     assert (spec.vcpu_count, spec.lanes) == (vcpus, lanes)
     assert f"SPARE_LANES={lanes}" in kernel_cmdline(spec).split()
+
+
+def test_only_an_updater_is_told_that_it_is_one(tmp_path: Path) -> None:
+    spec = DomainSpecs(configured(tmp_path, ""), 0).make(DomainId("s0.g1"), 0)
+    assert "SPARE_UPDATER" not in kernel_cmdline(spec)
+    assert "SPARE_UPDATER=1" in kernel_cmdline(replace(spec, is_updater=True)).split()
 
 
 @pytest.mark.parametrize("line", ["vcpus = 0", "vcpus = 65", "lanes = -1", "lanes = 65", 'lanes = "auto"'])
