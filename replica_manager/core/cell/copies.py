@@ -25,7 +25,7 @@ def copies(cell: CellState) -> tuple[DomainRecord, ...]:
 
 
 def distinct_copies(cell: CellState, role: Role | None = None) -> tuple[DomainRecord, ...]:
-    """Return the copies, or those in `role`, with only one of the clones of each clean disk (C2).
+    """Return the copies, or those in `role`, with only one of the clones of each clean disk (D7).
 
     That is an unsuspected one if possible, and then the newest.
     """

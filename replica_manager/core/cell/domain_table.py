@@ -103,7 +103,7 @@ class DomainTable:
         return server_of(domain), self.origins.get(domain, domain)
 
     def without_twins(self, votes: dict[DomainId, bytes]) -> dict[DomainId, bytes]:
-        """Return the votes that count if twins are one voter (C2). The oldest twin speaks for all."""
+        """Return the votes that count if twins are one voter (D7). The oldest twin speaks for all."""
         if not self.origins:
             return votes
         oldest = {self.source_of(domain): domain for domain in sorted(votes, key=generation_of, reverse=True)}

@@ -40,7 +40,7 @@ class Stock:
         return self._cell.table.origins.get(domain, "") if server_of(domain) == self._server else ""
 
     def choose(self, image: str, staying: Collection[DomainId], cursor: int) -> CleanDisk | None:
-        """Return the disk for a fresh domain that shares neither an origin nor a directory with those that stay (C1).
+        """Return the disk for a fresh domain that shares neither an origin nor a directory with those that stay (D6).
 
         Its updates must end before `cursor`. With two images, the image alone determines the directory.
         """
@@ -67,7 +67,7 @@ class Stock:
             self.discard(disk.origin, reason)
 
     def note_fault(self, domain: DomainId) -> None:
-        """Count a lie or a crash against the domain's clean disk, which may or may not be the cause (C6)."""
+        """Count a lie or a crash against the domain's clean disk, which may or may not be the cause (D11)."""
         origin = self.origin_of(domain)
         if self.find(origin) is not None:
             self._faults[origin] += 1

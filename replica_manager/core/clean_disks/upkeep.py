@@ -158,7 +158,7 @@ class CleanDisks:
 
     @property
     def period_ms(self) -> int:
-        """The age at which a disk is due (C7)."""
+        """The age at which a disk is due (D12)."""
         cost_ms = max((disk.cost_ms for disk in self.disks), default=0)
         return max(self.settings.interval_ms, self.settings.rest_factor * cost_ms)
 
@@ -219,7 +219,7 @@ class CleanDisks:
             self._emit("clean_disk_built", directory=disk.directory, point=disk.point)
 
     def on_failed(self, reason: str) -> None:
-        """The updater has failed, or updates that it needs are missing (C5)."""
+        """The updater has failed, or updates that it needs are missing (D10)."""
         job, self.job = self.job, None
         assert job is not None, "no updater is running"
         if isinstance(job, Update):
@@ -248,13 +248,13 @@ class CleanDisks:
         self._wants_scrub |= self.stock.has_had_fault(disk.origin)
 
     def take_scrub(self) -> bool:
-        """Return once whether a scrub should check a new clone now, because an earlier one was faulty (C6)."""
+        """Return once whether a scrub should check a new clone now, because an earlier one was faulty (D11)."""
         is_due = self._wants_scrub and self._is_calm()
         self._wants_scrub &= not is_due
         return is_due
 
     def on_gone(self, domain: DomainId, reason: str) -> None:
-        """A local domain has stopped by itself. A clone that does not start condemns its disk (C6)."""
+        """A local domain has stopped by itself. A clone that does not start condemns its disk (D11)."""
         fresh = self._need.fresh
         if fresh is not None and fresh.name == domain and fresh.clean_disk is not None:
             self.stock.discard(fresh.clean_disk.origin, f"its clone {domain} has failed: {reason}")
@@ -262,14 +262,14 @@ class CleanDisks:
             self.stock.note_fault(domain)
 
     def on_suspected(self, domain: DomainId, reason: str) -> None:
-        """Damage on a clone condemns its disk (C6)."""
+        """Damage on a clone condemns its disk (D11)."""
         if reason.startswith(DAMAGED_PREFIX):
             self.stock.discard(self.stock.origin_of(domain), f"its clone {domain} is damaged")
         elif reason == DISSENT:
             self.stock.note_fault(domain)
 
     def on_retired(self, domain: DomainId, reason: str) -> None:
-        """A wrong snapshot condemns the clone's disk. A wrong reply only counts against it (C6)."""
+        """A wrong snapshot condemns the clone's disk. A wrong reply only counts against it (D11)."""
         self.stock.directories.pop(domain, None)
         if _OUTVOTED.fullmatch(reason):
             self.stock.discard(self.stock.origin_of(domain), f"the state of its clone {domain} was outvoted")
@@ -277,25 +277,25 @@ class CleanDisks:
             self.stock.note_fault(domain)
 
     def on_resolved(self, effect: RequestResolved) -> None:
-        """A request that is skipped after a restart or a departure may have been stable here before (C5)."""
+        """A request that is skipped after a restart or a departure may have been stable here before (D10)."""
         is_skipped = effect.action == "skip" and not effect.objection
         is_doubtful = effect.sequence <= self._cell.revival.doubtful_through
         if is_skipped and is_doubtful and any(disk.point <= effect.sequence for disk in self.disks):
             self._distrust(f"request {effect.sequence} was skipped, and its update may have been kept")
 
     def on_joined(self, *, has_resumed: bool) -> None:
-        """Only a resumed domain shows that the cell's history continues the one that this server has left (C5)."""
+        """Only a resumed domain shows that the cell's history continues the one that this server has left (D10)."""
         if not has_resumed:
             self._distrust("this server has joined the cell without its former disks")
 
     def on_recovery_began(self, effect: RecoveryBegan) -> None:
-        """An operator who asks for a resilient recovery trusts no disk (C7)."""
+        """An operator who asks for a resilient recovery trusts no disk (D12)."""
         if effect.kind == RESILIENT and effect.token:
             self._distrust("an operator has asked for a resilient recovery")
             self._rest_until_ms = 0
 
     def on_recovery_ended(self, effect: RecoveryEnded) -> None:
-        """Every resilient recovery is followed by a rebuild (C7)."""
+        """Every resilient recovery is followed by a rebuild (D12)."""
         if effect.kind == RESILIENT and not effect.image:
             self._due_before = self._cell.sequence
 

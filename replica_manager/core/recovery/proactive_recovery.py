@@ -93,7 +93,7 @@ class ProactiveRecovery:
         """Whether a kept server must first be restarted for a domain that lacks it, however long that takes (J3)."""
         self._unprepared_ms = 0
         self.rebuild_period_ms = 0
-        """A resilient recovery costs about as much as a rebuild of the clean disks, so it is no more frequent (C7)."""
+        """A resilient recovery costs about as much as a rebuild of the clean disks, so it is no more frequent (D12)."""
         self.last: dict[str, object] | None = None
         """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}

@@ -154,7 +154,7 @@ class Booting:
             return
         disk = self._choose_disk()
         if disk is not None and not disk.is_closed:
-            return  # C4: its updater finishes first
+            return  # D9: its updater finishes first
         fresh = self.begin(output)
         if disk is not None:
             fresh.clean_disk = disk

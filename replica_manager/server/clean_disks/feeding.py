@@ -57,7 +57,7 @@ class Feeding:
             through = min(found.through, end - 1)
             segment = Segment(found.after, through, [one for one in found.records if one.sequence <= through])
             for frame in frames_of(segment, bytes_max):
-                assert isinstance(frame, ApplyUpdates), "C3: no request reaches a clean disk"
+                assert isinstance(frame, ApplyUpdates), "D8: no request reaches a clean disk"
                 self._send(frame)
                 await self._expect(Applied(frame.up_to))
             cursor = through + 1

@@ -38,7 +38,7 @@ class _Noted(msgspec.Struct, frozen=True):
 
 class _Notes(msgspec.Struct, frozen=True):
     history: str
-    """Names the directory with the updates. The agreement log of the same history has this name too (C5)."""
+    """Names the directory with the updates. The agreement log of the same history has this name too (D10)."""
     disks: list[_Noted]
 
 

@@ -38,7 +38,7 @@ class KeptUpdates:
         await self.archive.fill(Segment(cursor - 1, batch.up_to, records))
 
     async def require(self, cursor: int, end: int) -> None:
-        """Raise `CleanDiskError` unless every update from `cursor` up to `end` is here (C5)."""
+        """Raise `CleanDiskError` unless every update from `cursor` up to `end` is here (D10)."""
         if cursor < end and not await self.archive.covers(cursor - 1, end - 1):
             raise CleanDiskError(f"this server lacks some of the updates from {cursor} on{self._problem}")
 

@@ -68,7 +68,7 @@ class CleanDiskShell:
         self._measure_at_s = 0.0
 
     def open(self, history: str | None, *, is_doubtful: bool) -> None:
-        """Take over the disks of an earlier process, if they belong to the agreement log's `history` (C5).
+        """Take over the disks of an earlier process, if they belong to the agreement log's `history` (D10).
 
         A joining server has no such log, and passes None. The core then decides when the server has joined.
         """
@@ -214,7 +214,7 @@ class CleanDiskShell:
 
     async def _build(self, disk: CleanDisk) -> None:
         snapshot = self._snapshot
-        assert snapshot is not None and snapshot.head.point == disk.point, "C3: a disk loads the voted snapshot"  # noqa: PT018
+        assert snapshot is not None and snapshot.head.point == disk.point, "D8: a disk loads the voted snapshot"  # noqa: PT018
         # Leave room for a fresh domain, too.
         await asyncio.to_thread(require_room, self._files.path_of(disk).parent, 2 * await self._replica_bytes())
         # The donors' speed shows how long loading may take.
@@ -225,7 +225,7 @@ class CleanDiskShell:
     async def _update(self, disk: CleanDisk) -> None:
         updates = self._kept()
         await updates.require(disk.cursor, disk.limit)
-        await self._save()  # C4: after a crash, the next process knows that the disk is not closed.
+        await self._save()  # D9: after a crash, the next process knows that the disk is not closed.
         async with self._updater(disk, 2 * disk.cost_ms, is_new=False) as (feeding, cursor):
             await feeding.catch_up(disk, cursor, updates.archive, disk.limit, batch_bytes(self._config))
             await feeding.close(disk.limit, is_strict=self._is_strict)

@@ -2,7 +2,7 @@
 
 That disk is the clone's *origin*. Clones of one origin are *twins*, and share its faults.
 
-Source: docs/internals/rules/clean-disks.md, C2: twins count as one.
+Source: docs/internals/rules/clean-disks.md, D7: twins count as one.
 """
 
 from replica_manager.core.cell.copies import copies, distinct_copies
