@@ -81,6 +81,7 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
 @choice_option("--service", ["rubis", "key-value"], default="rubis")
 @choices_option("--data-set", "data_sets", ["tiny", "small", "large"])
 @counts_option("--batch", "batches", 1_000_000, "Update batch size (U_max); repeatable.")
+@choice_option("--passive-mode", ["suspended", "running", "stopped"], default="suspended")
 @counts_option("--f", "faults", 16, "Faults to tolerate; repeatable.")
 @counts_option("--clients", "clients", 50_000, "Clients with think time; repeatable.")
 @click.option("--saturating-clients", type=click.IntRange(1, 50_000), help="Clients without think time.")
@@ -191,7 +192,7 @@ def etcd_command(directory: Path, output: str, **options: Any) -> None:
     ["key-value", "rubis"],
     "Service of the latency part; rubis needs an image.  [default: both]",
 )
-@choices_option("--mode", "modes", ["suspended", "running"], "passive_mode.  [default: both]")
+@choices_option("--mode", "modes", ["suspended", "running", "stopped"], "passive_mode.  [default: the first two]")
 @choices_option("--fault", "faults", ["lie", "kill"], "Fault to inject.  [default: both]")
 @number_option("--samples", click.IntRange(1, 1000), default=5, help="Faults per point.")
 @click.option("--quick", is_flag=True, help="A smoke test: one batch size, two samples, one round.")

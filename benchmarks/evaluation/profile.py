@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from benchmarks.harness.cell import Driver
+from benchmarks.harness.cell import Driver, PassiveMode
 
 Mode = Literal["alone", "crash", "appbft", "spare"]
 MODES: Final[tuple[Mode, ...]] = ("alone", "crash", "appbft", "spare")
@@ -50,6 +50,7 @@ class Profile:
     """Values of `f` under the main load."""
     batches: tuple[int, ...] = (100,)
     """Values of `U_max`, the number of updates per refresh. Figures are computed for the first one."""
+    passive_mode: PassiveMode = "suspended"
     loads: tuple[Load, ...] = (Load(10, 0.1), Load(40, 0.1), Load(16, 0.0))
     rounds: int = 7
     up_ramp_s: float = 0.5

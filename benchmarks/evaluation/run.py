@@ -68,7 +68,8 @@ class Evaluation:
         directory, profile = self._settings.directory, self._settings.profile
         for written in (directory, DATABASES):
             require_real_disk(written)
-        place = Place(directory / "cells", self._settings.images, profile.driver, may_make_networks())
+        cells, images = directory / "cells", self._settings.images
+        place = Place(cells, images, profile.driver, may_make_networks(), passive_mode=profile.passive_mode)
         header = {"commit": self._commit, "settings": asdict(profile)}
         with Journal(directory, header, is_fresh=self._settings.is_fresh, commit_now=commit) as journal:
             remove_all_systems(place.directory)

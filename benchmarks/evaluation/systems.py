@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.samples import Refresh
 from benchmarks.evaluation.services import Service
-from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, directory_mark, measured_cell
+from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, directory_mark, measured_cell
 from benchmarks.harness.meter import Component
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import remove_run
@@ -107,6 +107,7 @@ class Place:
     orders_reads: bool = False
     """See `MeasuredPlan`."""
     election_ms: int = 0
+    passive_mode: PassiveMode = "suspended"
     byzantine: Mapping[str, Any] = field(default_factory=dict)
     """See `MeasuredPlan`."""
 
@@ -166,6 +167,7 @@ def _started(key: SystemKey, service: Service, place: Place, directory: Path) ->
         orders_reads=place.orders_reads,
         byzantine=place.byzantine,
         election_ms=place.election_ms,
+        passive_mode=place.passive_mode,
     )
     with measured_cell(measured, lambda _: None) as cell:
         system = CellSystem(key, cell)

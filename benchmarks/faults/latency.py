@@ -257,7 +257,9 @@ class LatencyRun:
         for _ in range(FILL_ATTEMPTS):
             missing = self._updates_max - 1 - self._waiting(passive)
             self._clients.ask_all(server, [self._write() for _ in range(missing)])
-            if self._is_lagging(passive) and self._passive_mode == "running":
+            if self._passive_mode == "stopped":
+                wait_until(self._cell.is_memory_settled, "the passive replicas are stopped", 120)
+            if self._is_lagging(passive) and self._passive_mode != "suspended":
                 return
             if self._passive_mode == "suspended" and self._is_paused_and_lagging(passive):
                 return

@@ -141,7 +141,7 @@ def targets(document: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the timing targets of the measured parts, each with its measured value and whether it is met."""
     found = []
     for (service, fault, size, mode), value in worst_medians(document["latency"]).items():
-        if service == "key-value" and size == TARGET_UPDATES:
+        if service == "key-value" and size == TARGET_UPDATES and mode in LATENCY_TARGETS_MS:
             found.append(_target(f"{fault}, batch {size}, {mode}: median ms", value, LATENCY_TARGETS_MS[mode]))
     half = [run for run in document.get("throughput", {}).get("runs", ()) if run["load"] == "half"]
     if half:

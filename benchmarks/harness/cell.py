@@ -39,7 +39,7 @@ lazy from replica_manager.services.site import Site
 
 Driver = Literal["subprocess", "lxc", "libvirt"]
 Durability = Literal["sync", "async", "none"]
-PassiveMode = Literal["suspended", "running"]
+PassiveMode = Literal["suspended", "running", "stopped"]
 
 HEADER = "# Written by a benchmark. If it crashes, `spare deploy --stop -c` with this file removes the cell.\n"
 BOOT_MS = 600_000
@@ -137,8 +137,11 @@ class MeasuredCell(LocalCell):
         return are_replicas_done(self.all_statuses())
 
     def is_memory_settled(self) -> bool:
-        """Return whether no passive replica is in the middle of giving memory back."""
-        return not any(row.role == "passive" and row.memory == "releasing" for row in self.own_domains().values())
+        """Return whether no passive replica is in the middle of giving memory back, or has yet to be stopped."""
+        passive = [row for row in self.own_domains().values() if row.role == "passive"]
+        if self.config.cell.passive_mode == "stopped":
+            return all(row.power == "stopped" for row in passive)
+        return not any(row.memory == "releasing" for row in passive)
 
     def cpu_seconds(self) -> dict[str, float]:
         """Return the CPU time so far of each replica manager, witness and domain."""

@@ -303,6 +303,12 @@ def _member_row(view: CellView, name: str, host: str, state: str, answer: Status
     ]
 
 
+def _power_text(row: Domain) -> Any:
+    if row.power in ("stopping", "stopped", "booting"):  # With `passive_mode = "stopped"`, this is no failure.
+        return row.power
+    return state_text(row.hypervisor_state or row.power or "-")
+
+
 def domain_table(view: CellView, *, is_all: bool = False) -> Any:
     """Return one row per domain; with `is_all`, also per retired domain."""
     rows = [
@@ -310,7 +316,7 @@ def domain_table(view: CellView, *, is_all: bool = False) -> Any:
             row.domain,
             f"s{row.server}",
             state_text(row.role),
-            state_text(row.hypervisor_state or row.power or "-"),
+            _power_text(row),
             row.cursor,
             row.waiting_updates,
             seconds_text(row.cpu_seconds),

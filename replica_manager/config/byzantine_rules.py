@@ -30,6 +30,7 @@ PROXY: KeyPath = ("byzantine", "proxy_address")
 EXECUTION: KeyPath = ("byzantine", "execution")
 _NOT_STRICT = 'needs a strict service on the record store, but this one has determinism = "best-effort"'
 TENTATIVE: KeyPath = ("byzantine", "tentative")
+PASSIVE_MODE: KeyPath = ("cell", "passive_mode")
 UNUSED_KEYS: Mapping[str, str] = {
     "cell": "max_protocol_version extra_active repair passive_mode",
     "service": "record",
@@ -256,6 +257,10 @@ def _check_unused(config: Config, report: Report) -> None:
     unused: list[KeyPath] = [(section, key) for section, keys in UNUSED_KEYS.items() for key in keys.split()]
     if config.cell.mode not in PASSIVE_SERVER_MODES and config.byzantine.execution == "all":
         unused.append(("byzantine", "calm_slots"))
+    if config.cell.passive_mode == "stopped":
+        unused.remove(PASSIVE_MODE)
+        message = f'"stopped" needs mode = "spare", but the mode is "{config.cell.mode}"'
+        report.error(PASSIVE_MODE, message, "remove this key", uses=(MODE,))
     for path in filter(report.is_given, unused):
         report.warning(path, f'has no effect with mode = "{config.cell.mode}"', "remove this key", uses=(MODE,))
     if config.limits.request_bytes_max > REQUEST_BYTES_LIMIT:

@@ -38,6 +38,8 @@ PROXY_DEADLINE_S: Final = 30.0
 TPM_DEVICE: Final = "/dev/tpmrm0"
 TPM_CHECKPOINT_SLOTS: Final = 10
 """A proposal lists its server's statements since the last checkpoint. This keeps that list near 1 kB."""
+STOPPED_REFRESH_UPDATES, STOPPED_REFRESH_BYTES = 5_000, 32 * MIB
+"""Each refresh of a stopped passive replica costs a boot. These many updates still take only seconds to apply."""
 _TIMEOUT: Final = ("service", "request_timeout_s")
 _LIMIT: Final = ("timeouts", "execution_limit_ms")
 _UNANSWERED: Final = ("timeouts", "unanswered_ms")
@@ -224,7 +226,20 @@ def derive_defaults(config: Config, report: Report) -> Config:
         config = replace(config, byzantine=replace(config.byzantine, checkpoint_slots=TPM_CHECKPOINT_SLOTS))
     if not config.cell.is_byzantine and mode_of(config.cell.mode, 1).is_baseline:
         config = replace(config, recovery=replace(config.recovery, interval_s=0))  # It would always be overdue.
-    return _derive_weight(derive_sizes(config, report), report)
+    return _derive_refreshes(_derive_weight(derive_sizes(config, report), report), report)
+
+
+def _derive_refreshes(config: Config, report: Report) -> Config:
+    """Refresh stopped passive replicas rarely, but leave most of the buffer for the updates during their boot."""
+    if config.cell.passive_mode != "stopped":
+        return config
+    updates = config.updates
+    defaults = {
+        "refresh_updates_max": min(STOPPED_REFRESH_UPDATES, updates.buffer_entries_max // 4),
+        "refresh_bytes_max": min(STOPPED_REFRESH_BYTES, updates.buffer_bytes_max // 4),
+    }
+    omitted = {key: max(1, value) for key, value in defaults.items() if not report.is_given(("updates", key))}
+    return replace(config, updates=replace(updates, **omitted))
 
 
 def _derive_weight(config: Config, report: Report) -> Config:

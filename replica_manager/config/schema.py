@@ -109,9 +109,10 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     max_protocol_version: ProtocolVersion = msgspec.field(default=NEWEST_VERSION, name="speak_at_most")
     """Highest protocol version to use; at least 6. The cell switches to a version once all members support it, and the
     previous release then cannot run it. To keep a downgrade possible, set that release's version."""
-    passive_mode: Literal["suspended", "running"] = "suspended"
+    passive_mode: Literal["suspended", "running", "stopped"] = "suspended"
     """`suspended`: passive replicas get no CPU between refreshes. `running`: they keep running, which uses CPU but
-    handles faults faster."""
+    handles faults faster. `stopped`, only in the mode `spare`: they keep only their disks, which saves their memory,
+    but after a fault clients wait for a boot."""
     extra_active: ExtraActive = 0
     """Number of active domains in addition to those whose votes a request needs, so that the cell need not wait for a
     replica that is sometimes slow. Each adds one domain, and its memory, to a server."""
@@ -444,9 +445,10 @@ class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     refresh_updates_max: Count = 100
     """A passive replica is refreshed, that is, resumed to apply its updates, when this many non-empty ones are
-    waiting."""
+    waiting. With `passive_mode = "stopped"`, the default is 5000."""
     refresh_bytes_max: Bytes = 4 * 1024 * 1024
-    """A passive replica is also resumed to apply its updates when this many bytes of them are waiting."""
+    """A passive replica is also resumed to apply its updates when this many bytes of them are waiting. With
+    `passive_mode = "stopped"`, the default is 32 MiB."""
     buffer_entries_max: Count = 100_000
     """Number of updates that may wait in memory for a server's passive replica. When this buffer is full, the server
     answers `unavailable`."""

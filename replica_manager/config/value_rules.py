@@ -289,10 +289,11 @@ def _check_state_disk(config: Config, report: Report) -> None:
 def _check_sizes(config: Config, report: Report) -> None:
     limits, updates = config.limits, config.updates
     frame: KeyPath = ("limits", "frame_bytes_max")
+    is_stopped = config.cell.passive_mode == "stopped"  # A refresh then takes as many frames as it needs.
     for path, value in (
         (("limits", "request_bytes_max"), limits.request_bytes_max),
         (("limits", "state_part_bytes_max"), limits.state_part_bytes_max),
-        (("updates", "refresh_bytes_max"), updates.refresh_bytes_max),
+        (("updates", "refresh_bytes_max"), 0 if is_stopped else updates.refresh_bytes_max),
     ):
         if value + FRAME_HEADER_BYTES > limits.frame_bytes_max:
             report.error(

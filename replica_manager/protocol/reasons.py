@@ -192,6 +192,10 @@ CURSOR_TOO_HIGH = _reason(
     "claims cursor {cursor}, at most {limit} is possible",
     "it reported cursor {cursor}, but at most {limit} is possible",
 )
+CURSOR_NOT_SYNCED = _reason(
+    "booted with cursor {cursor}, but had synced {expected}",
+    "it booted with cursor {cursor}, although it had synced its disk at {expected}",
+)
 WRONG_ANSWER = _reason("answered {sequence}, asked {expected}", "it answered request {sequence} (expected: {expected})")
 WRONG_BATCH = _reason(
     "applied up to {sequence}, asked {expected}", "it confirmed updates up to {sequence} (expected: {expected})"

@@ -517,6 +517,7 @@ class ServerAssembly:
             boot_s,
             unapplied,
             releases_memory=config.hypervisor.passive_memory == "release",
+            stops_passive=config.cell.passive_mode == "stopped",
         )
         host = DiskHost(self.domains, self._specs, updater, self._write_history, self.server.touch)
         self._clean_disks = clean_disks = CleanDiskShell(config, self.server.core, host)

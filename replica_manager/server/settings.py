@@ -28,6 +28,8 @@ BACKLOG_MEMORY_ENTRIES, BACKLOG_MEMORY_BYTES = 65_536, 8 << 20
 """The part of the backlog that stays in memory. It normally holds the updates between two syncs."""
 LINGER_MS = 100
 """See `FeedSettings.linger_ms`. With the default batches, it takes effect above 1,000 writes per second."""
+STOPPED_LINGER_MS = 3_000
+"""The same for stopped passive replicas. It spans the pauses between the steps of a scrub, a repair or a promotion."""
 REFRESH_LAG_MAX = 20_000
 """A passive replica that is this many sequence numbers behind is refreshed even if none of them changed the state, so
 that the log can be compacted.
@@ -40,6 +42,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
     mode = mode_of(config.cell.mode, config.cell.f, config.service.determinism)
     images = {server.id: server.images for server in config.server}
     holds = {"configuration": not config.service.unordered_reads, "recording": bool(config.service.record)}
+    boot_ms = timeouts.boot_ms if config.cell.passive_mode == "stopped" else 0  # of a needed voter or donor
     return CoreSettings(
         server=server_id,
         mode=mode,
@@ -65,6 +68,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
             stall_max_ms=timeouts.stall_max_ms,
             extra_active=mode.extra_active(config.cell.extra_active),
             may_restart=_is_wrapped(config),
+            boot_ms=boot_ms,
         ),
         watch=WatchSettings(
             applied_timeout_ms=updates.applied_timeout_ms,
@@ -74,7 +78,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         ),
         repair=RepairSettings(
             is_immediate=mode.has_passive_replicas and config.cell.repair == "immediate",
-            timeout_ms=timeouts.state_ms,
+            timeout_ms=timeouts.state_ms + boot_ms,
             feed=_feed_settings(config),
             domains_to_join=len(mode.first_roles),
             extra_active=mode.extra_active(config.cell.extra_active),
@@ -85,7 +89,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
             config.recovery.clean_disk_updates_max,
             interval_ms=1000 * config.recovery.interval_s or CleanDiskSettings().interval_ms,
         ),
-        disputes=DisputeSettings(timeouts.stall_max_ms, 1000 * config.recovery.dissent_interval_s),
+        disputes=DisputeSettings(timeouts.stall_max_ms + boot_ms, 1000 * config.recovery.dissent_interval_s),
         asks_for_reads=True,
         has_several_images=mode.has_passive_replicas and all(images.values()) and len({*chain(*images.values())}) > 1,
         has_second_image=len(images.get(server_id, ())) > 1,
@@ -125,7 +129,7 @@ def _spool_settings(config: Config) -> SpoolSettings:
 
 
 def _feed_settings(config: Config) -> FeedSettings:
-    updates = config.updates
+    updates, is_stopped = config.updates, config.cell.passive_mode == "stopped"
     return FeedSettings(
         refresh_updates_max=updates.refresh_updates_max,
         refresh_bytes_max=updates.refresh_bytes_max,
@@ -133,7 +137,8 @@ def _feed_settings(config: Config) -> FeedSettings:
         batch_bytes_max=config.limits.frame_bytes_max // 2,
         is_passive_kept_running=config.cell.passive_mode == "running",
         has_updates=mode_of(config.cell.mode, config.cell.f).has_passive_replicas,
-        linger_ms=LINGER_MS,
+        linger_ms=STOPPED_LINGER_MS if is_stopped else LINGER_MS,
+        is_passive_stopped=is_stopped,
     )
 
 

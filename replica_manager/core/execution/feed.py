@@ -40,6 +40,7 @@ from replica_manager.protocol.peer_messages import Reads
 from replica_manager.protocol.reasons import (
     ANSWERS_TOO_LARGE,
     CURSOR_INVALID,
+    CURSOR_NOT_SYNCED,
     CURSOR_TOO_HIGH,
     EARLY_BATCH,
     SYNC_OUT_OF_RANGE,
@@ -67,6 +68,10 @@ EXECUTE_BYTES_IN_FLIGHT_MAX = 8 * 1024 * 1024
 
 Otherwise large requests could fill the queue to a domain, which would look as if the domain had stopped reading.
 """
+COLD_BATCH_POSITIONS_MAX = 1_000
+"""With stopped passive replicas, a backlog is long and the caches are cold. Each batch must still meet its timeout."""
+FRESH_WAITING_MAX = 100
+"""With stopped passive replicas, a fresh domain is refreshed after this many updates, because it runs anyway."""
 
 
 class OpenAnswers:
@@ -127,6 +132,11 @@ class FeedSettings:
     """Whether domains report updates for other domains to apply. If not, every domain executes every request."""
     linger_ms: int = 0
     """A passive domain is not suspended between refreshes that follow each other within this time (M8)."""
+    is_passive_stopped: bool = False
+    """Whether to suspend a domain means to stop it, and to resume it means to boot it from its disk.
+
+    It is then stopped only after a sync, and when it has been idle for `linger_ms`.
+    """
 
     def first_refresh_updates(self, server: int, server_count: int) -> int:
         """Return after how many updates a server takes its first turn at refreshing (M8)."""
@@ -170,6 +180,8 @@ class Feed:
         """The highest state format that the domain can write and read, as its wrapper reports."""
         self.state_point = 0
         """Position of the snapshot that the domain is sending; 0 if none."""
+        self.snapshot_ms = self._state_began_ms = 0
+        """How long its last snapshot took, and when its current one began."""
         self.state_part_count = 0
         """Parts received of its current or most recent snapshot."""
         self.is_blocking = False
@@ -236,6 +248,12 @@ class Feed:
         """Whether it resumes with a former domain's disk, which holds an older state even before it is filled."""
         self._flush_at = 0
         """The position of a command that the cursor on the domain's disk must pass. See `flush_through`."""
+        self._refreshes_through = 0
+        """With stopped passive replicas: the stable prefix at the start of the last refresh."""
+        self._stoppable_at = -1
+        """The value of `previous` at the last sync that prepared a stop."""
+        self.booted_ms: int | None = None
+        """When the domain last came back from a stop."""
 
     def take_turns(self, first_refresh_updates: int) -> None:
         """Give a fresh domain its server's turn, counted from the snapshot that it will load (M8)."""
@@ -274,6 +292,21 @@ class Feed:
             self._set_cursor(cursor)
             # Its state may come from pages that the host or guest kernel has not yet written to disk.
             self.synced_cursor, self._has_unsynced = 1, cursor > 1
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the domain is stopped as a passive replica, or is on its way into or out of that state."""
+        return self._settings.is_passive_stopped and self.power in (Power.SUSPENDING, Power.SUSPENDED, Power.RESUMING)
+
+    def on_booted(self, cursor: int, now_ms: int) -> None:
+        """Check the cursor in the Hello of a domain that was stopped. The feed continues where it was.
+
+        Raises:
+            FeedMisuse: the disk does not have the state that the domain had synced.
+        """
+        if cursor != self.synced_cursor:
+            raise FeedMisuse(CURSOR_NOT_SYNCED.format(cursor=cursor, expected=self.synced_cursor))
+        self.previous, self._stoppable_at, self.booted_ms = cursor - 1, -1, now_ms
 
     def _set_cursor(self, cursor: int) -> None:
         self.cursor = self.synced_cursor = cursor
@@ -424,7 +457,7 @@ class Feed:
     def on_snapshot_sent(self, point: int) -> None:
         """Record that the last part of the snapshot at `point` has arrived."""
         if point == self.state_point:
-            self.state_point = 0
+            self.state_point, self.snapshot_ms = 0, self.now_ms - self._state_began_ms
 
     # -- snapshots, syncs, and what must be retained -----------------------------------------------------------
 
@@ -486,12 +519,19 @@ class Feed:
 
     def is_refresh_due(self, buffer: UpdateBuffer) -> bool:
         """Whether a passive domain should be resumed to apply updates."""
-        waiting = buffer.waiting_count(self.cursor)
+        waiting, settings = buffer.waiting_count(self.cursor), self._settings
+        bytes_max, lag_max = settings.refresh_bytes_max, settings.refresh_lag_max
+        if settings.is_passive_stopped:
+            if self.cursor <= self._refreshes_through or (self.role is Role.STARTING and waiting >= FRESH_WAITING_MAX):
+                return True
+            # Boots are slow and rare, so the servers take turns whichever limit is reached first.
+            bytes_max = bytes_max * self._refresh_updates // settings.refresh_updates_max
+            lag_max = max(1, lag_max * self._refresh_updates // settings.refresh_updates_max)
         return (
             waiting >= self._refresh_updates
             or (self.is_alert and waiting > 0)
-            or buffer.prefix - self.cursor >= self._settings.refresh_lag_max
-            or (waiting > 0 and buffer.waiting_bytes(self.cursor) >= self._settings.refresh_bytes_max)
+            or buffer.prefix - self.cursor >= lag_max
+            or (waiting > 0 and buffer.waiting_bytes(self.cursor) >= bytes_max)
             or (bool(self.points) and buffer.prefix >= self.points[0] - 1)
             or self.cursor <= buffer.wanted_on_disk
             or self.cursor <= self._flush_at <= buffer.prefix
@@ -506,6 +546,8 @@ class Feed:
         """Return the hypervisor action that is needed now, if any, and record it as requested."""
         if not self.is_linked or self.power is Power.GONE:
             return None
+        if self._settings.is_passive_stopped and self.power is Power.RUNNING and self._needs_cpu(buffer):
+            self._lingers_until_ms = self.now_ms + self._settings.linger_ms
         if self.power is Power.SUSPENDED and self._needs_cpu(buffer):
             self.power = Power.RESUMING
             return PowerAction.RESUME
@@ -533,8 +575,11 @@ class Feed:
     def _needs_cpu(self, buffer: UpdateBuffer) -> bool:
         if self.role is Role.ACTIVE or self._settings.is_passive_kept_running or self.is_alert or not self.is_filled:
             return True
+        if self._settings.is_passive_stopped and self.role is Role.STARTING:
+            return True
         busy = self.applying_up_to or self.is_syncing or self.state_point or self.executing or self.is_replaying
         is_sync_wanted = self._has_unsynced and self.synced_cursor <= buffer.wanted_on_disk
+        busy = busy or self._owes_last_sync
         return bool(busy or self.reading or self.detached) or is_sync_wanted or self.is_refresh_due(buffer)
 
     # -- what to send next -------------------------------------------------------------------------------------
@@ -634,6 +679,8 @@ class Feed:
         if self.role is Role.STARTING and self.is_sync_due and self._has_reached_prefix:
             # It gets its role only after a sync, and under steady writes another refresh would always be due first.
             self._maybe_sync(out)
+        if self.cursor <= self._refreshes_through:
+            return self._apply(buffer, out)
         if self.is_refresh_due(buffer) and self.cursor <= buffer.prefix:
             if self.role is Role.STARTING and self._keeps_turn:
                 return self._catch_up(buffer, out)
@@ -642,10 +689,21 @@ class Feed:
             # A snapshot or a long log refreshes the passive replicas of all servers at once. Stagger them again.
             is_common = bool(self.points) or self.cursor <= max(buffer.wanted_on_disk, self._flush_at)
             self._refresh_updates = self._first_refresh_updates if is_common else self._settings.refresh_updates_max
+            if self._settings.is_passive_stopped:  # One boot must apply all that waits, however many batches it is.
+                self._refreshes_through = buffer.prefix
             return self._apply(buffer, out)
-        if self.is_sync_due and self.confirmed == self.cursor - 1:
+        if self._owes_last_sync and not (self.is_syncing or self.state_point):
+            self._stoppable_at = self.previous
+            self._maybe_sync(out)
+        elif self.is_sync_due and self.confirmed == self.cursor - 1:
             self._maybe_sync(out)
         return False
+
+    @property
+    def _owes_last_sync(self) -> bool:
+        """Whether a stop needs a sync first. Even a frame without an update moves the cursor that a boot shows."""
+        is_stoppable = self._settings.is_passive_stopped and self.role is Role.PASSIVE
+        return is_stoppable and self.power is Power.RUNNING and self._stoppable_at != self.previous
 
     def _note_turn(self) -> None:
         """Record a regular refresh. If it soon follows the previous one, keep the domain running for a while."""
@@ -678,6 +736,7 @@ class Feed:
             return False
         assert self.points[0] == self.cursor, "L1: the feed has passed a position at which a snapshot was requested"
         self.state_point, self.state_part_count = self.points.popleft(), 0
+        self._state_began_ms = self.now_ms
         state_format = self._point_formats.pop(self.state_point)
         out.append(TakeState(self.previous, self.state_point, state_format))
         self.previous = self.state_point - 1
@@ -689,6 +748,8 @@ class Feed:
             limit = min(limit, max(self.cursor, self.remembers_from - 1))
         if self.reads:
             limit = min(limit, self.reads[0].position)
+        if self._settings.is_passive_stopped and self.role is not Role.STARTING:
+            limit = min(limit, self.cursor + COLD_BATCH_POSITIONS_MAX - 1)
         if limit < self.cursor:
             return False
         batch = buffer.batch(self.cursor, limit, self._settings.batch_bytes_max)

@@ -15,6 +15,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import REPAIR
 from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import SpoolSettings, UpdateBuffer
@@ -174,13 +175,13 @@ class Retention:
     def maybe_spool(self, settings: SpoolSettings, emit: Callable[..., None]) -> None:
         """Move updates to disk if too many wait in memory. `emit` an event when that begins or is not possible.
 
-        Only a snapshot transfer starts this. A replica that lags without one is of no use in a fault, and is retired at
-        the lower limits on memory.
+        Only a snapshot transfer or the boot of a stopped replica starts this. A replica that lags otherwise is of no
+        use in a fault, and is retired at the lower limits on memory.
         """
         buffer = self._buffer
         if not buffer.is_filling_up and not buffer.is_above(settings):
             return
-        if not buffer.disk_count and not any(one.role is Role.STARTING or one.state_point for one in self._present()):
+        if not buffer.disk_count and not any(map(_is_excused, self._present())):
             buffer.is_filling_up = self._is_spool_blocked = False
             return
         self.drop()  # updates that the domains have confirmed since the last report need no disk space
@@ -237,6 +238,11 @@ class Retention:
             return None
         slowest = min(self._present(), key=lambda feed: feed.needed_from(self._buffer), default=None)
         return None if slowest is None else slowest.domain
+
+
+def _is_excused(feed: Feed) -> bool:
+    """Whether a correct domain may be unable to take updates for a long time."""
+    return feed.role is Role.STARTING or feed.state_point > 0 or (feed.is_stopped and feed.power is not Power.SUSPENDED)
 
 
 def _needs_records(feed: Feed) -> bool:

@@ -56,6 +56,8 @@ class FaultSettings:
     """Number of active domains wanted beyond `T`, for services whose replicas are sometimes slow."""
     may_restart: bool = False
     """Whether a domain may have to start its application before it can vote. Only its own server learns of that."""
+    boot_ms: int = 0
+    """How long an activated domain may need to boot, if passive replicas are stopped; otherwise 0."""
 
 
 class FaultHandling:
@@ -192,9 +194,9 @@ class FaultHandling:
             if record.scouted_ms is None and candidates:
                 record.scouted_ms = now_ms
             waited_ms = 0 if record.scouted_ms is None else now_ms - record.scouted_ms
-            wait_ms = self._settings.activation_ms + self.clock.limit_ms
+            wait_ms, boot_ms = self._settings.activation_ms + self.clock.limit_ms, self._settings.boot_ms
             retried = {domain for domain in record.scouts if int(server_of(domain)) in record.dead_on}
-            if not retried and waited_ms >= SCOUT_WAITS_MAX * wait_ms and is_reviving(self._cell):
+            if not retried and waited_ms >= SCOUT_WAITS_MAX * wait_ms + boot_ms and is_reviving(self._cell):
                 retried = set([one.domain for one in active if one.server in record.dead_on][:1])
             record.scouts = frozenset(candidates[: min(scouts_max, 1 + waited_ms // wait_ms)]) | retried
         else:
@@ -227,7 +229,8 @@ class FaultHandling:
 
     def _set_alert(self, is_alert: bool, output: CoreOutput) -> None:
         for feed in self._feeds.values():
-            is_wanted = is_alert and feed.role is Role.PASSIVE
+            # A boot would gain only the time for ordering an offer, and takes CPU time from the domains that are late.
+            is_wanted = is_alert and feed.role is Role.PASSIVE and not feed.is_stopped
             if is_wanted and feed.is_linked and not feed.is_alert:
                 output.events.append(NamedEvent("sleeper_alerted", {"domain": feed.domain}))
             feed.is_alert = is_wanted
@@ -257,8 +260,8 @@ class FaultHandling:
         matching = max(Counter(votes.values()).values(), default=0)
         silent = len(self._cell.silent(Role.ACTIVE, votes))
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
-        # A correct domain is late if a client makes it rewind or its host is overloaded. Only its server judges that.
-        may_rewind = self._cell.mode.is_best_effort or self._settings.may_restart
+        # A correct domain is late if it must rewind or boot, or its host is overloaded. Only its server judges that.
+        may_rewind = self._cell.mode.is_best_effort or self._settings.may_restart or self._settings.boot_ms > 0
         is_excused = may_rewind or self.overload.excuses(self._awaited(record), self._voter.now_ms)
         suspects = is_late and not is_excused
         stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, suspects)

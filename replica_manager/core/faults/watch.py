@@ -221,7 +221,8 @@ class DomainWatch:
         """Return why the domain should be suspected after `waited_ms` without a response, or an empty string."""
         if feed.executing:
             limit_ms = EXTRA_FACTOR * stall_limit_ms
-            if self._cell.mode.is_best_effort:  # it may have to restart its service, which any client can cause
+            is_cold = feed.booted_ms is not None and self._looked_ms - feed.booted_ms < self._settings.state_timeout_ms
+            if is_cold or self._cell.mode.is_best_effort:  # In that mode, any client can make it restart.
                 limit_ms = max(limit_ms, self._settings.applied_timeout_ms)
             is_overdue = self._is_agreed(feed.executing[0]) and waited_ms >= limit_ms
             return _NO_VOTE.format(feed.executing[0]) if is_overdue else ""

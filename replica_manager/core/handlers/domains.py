@@ -7,6 +7,7 @@ from replica_manager.core.cell.entries import PointClosed, Stopped
 from replica_manager.core.cell.transitions.restart import end_entry
 from replica_manager.core.components import Components
 from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
@@ -34,6 +35,9 @@ class DomainHandler:
         feed = core.feeds[domain]
         if feed.power is Power.GONE:
             return  # the domain's exit was noticed before its Hello
+        if feed.is_stopped:
+            self._on_booted(feed, hello, now_ms)
+            return
         try:
             # A server that is still replaying its log does not know yet where the log ends.
             delivered = None if core.membership.is_coming_back else core.cell.sequence
@@ -52,9 +56,7 @@ class DomainHandler:
             reason = STATE_FORMAT_TOO_OLD.format(number=hello.state_format, limit=core.cell.roll_outs.state_format)
             self.on_gone(domain, reason, now_ms, is_final=True)
             return
-        feed.owes_readable = core.settings.asks_for_reads
-        if feed.owes_readable:
-            core.output.frames.append((domain, Ping(READS_TOKEN)))
+        self._ask_for_reads(feed)
         core.emit("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
         if core.membership.member_state is MemberState.RESTARTING:
             core.restart.on_linked(domain, hello.cursor, core.output)
@@ -62,6 +64,21 @@ class DomainHandler:
         core.repair.on_linked(domain, now_ms, core.output)
         core.resumption.on_linked(domain, hello.cursor, now_ms, core.output)
         core.needs_pump = True
+
+    def _on_booted(self, feed: Feed, hello: WrapperHello, now_ms: int) -> None:
+        """Check the Hello of a stopped passive replica. It is fed again once `RESUME` is done."""
+        try:
+            feed.on_booted(hello.cursor, now_ms)
+        except FeedMisuse as misuse:
+            self.on_misuse(feed.domain, str(misuse), now_ms)
+            return
+        self._core.watch.on_starting(feed.domain, False)
+        self._ask_for_reads(feed)
+
+    def _ask_for_reads(self, feed: Feed) -> None:
+        feed.owes_readable = self._core.settings.asks_for_reads
+        if feed.owes_readable:
+            self._core.output.frames.append((feed.domain, Ping(READS_TOKEN)))
 
     def on_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:
         """Process a domain's frames, and stop the domain if one of them violates the wrapper protocol."""

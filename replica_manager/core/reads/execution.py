@@ -71,7 +71,7 @@ class ReadExecution:
         best = None
         for feed in self._feeds.values():
             is_able = feed.role is Role.ACTIVE and feed.is_linked and feed.read_prefixes and not feed.is_held_up
-            if is_able and (best is None or self._rank(feed) > self._rank(best)):
+            if is_able and not feed.is_stopped and (best is None or self._rank(feed) > self._rank(best)):
                 best = feed
         return best
 

@@ -115,7 +115,10 @@ class Scrub:
         if any(_SQL_READS in feed.read_prefixes for feed in self._feeds.values()):
             return SQL_LEFT_OUT
         is_blocking = any(feed.is_blocking for feed in self._feeds.values())
-        return ACTIVE_LEFT_OUT if is_blocking and self._now_ms - self._ordered_ms >= self._pause_ms else ""
+        booted = [feed for feed in self._feeds.values() if feed.role is Role.PASSIVE and feed.booted_ms is not None]
+        # An active replica would not have to boot first.
+        taken_ms = max((feed.snapshot_ms for feed in booted), default=self._now_ms - self._ordered_ms)
+        return ACTIVE_LEFT_OUT if is_blocking and taken_ms >= self._pause_ms else ""
 
     def _judge(self, effect: StateCompared) -> None:
         """Count the digests, unless an unsuspected replica has given none: it might have made the vote a tie."""

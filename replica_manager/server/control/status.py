@@ -191,6 +191,9 @@ def stuck_request(core: ManagerCore) -> StuckRequest | None:
     return StuckRequest(record.sequence, record.is_held, groups, silent)
 
 
+_STOPPED_POWER = {Power.SUSPENDING: "stopping", Power.SUSPENDED: "stopped", Power.RESUMING: "booting"}
+
+
 def domain_reports(core: ManagerCore, local: LocalDomains) -> list[Domain]:
     """Return one row per domain of the cell. Rows of this server's domains also have local measurements."""
     rows = []
@@ -207,7 +210,7 @@ def domain_reports(core: ManagerCore, local: LocalDomains) -> list[Domain]:
                 role,
                 cursor=feed.cursor,
                 confirmed=feed.confirmed,
-                power=feed.power.value,
+                power=_STOPPED_POWER[feed.power] if feed.is_stopped else feed.power.value,
                 hypervisor_state=None if seen is None else seen.state.value,
                 cpu_seconds=None if seen is None else round(seen.cpu_seconds, 3),
                 memory_bytes=None if seen is None else seen.memory_bytes,

@@ -9,7 +9,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -33,6 +33,7 @@ from replica_manager.hypervisor.paging import ProcessPager
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.domains.service_watch import ServiceWatch, UnappliedUpdates, cause_in
+from replica_manager.server.domains.stopping import Stopping
 from replica_manager.server.domains.suspension import MemoryState, Suspension
 from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits
@@ -89,6 +90,7 @@ class _Domain:
     connecting: asyncio.Task[tuple[DomainLink, WrapperHello]] | None = None
     """The task that waits for the wrapper's handshake while the domain boots."""
     link: DomainLink | None = None
+    has_answered: bool = False
     service: str = ""
     version: str = ""
     """The service's name and version, as the wrapper reported them."""
@@ -98,6 +100,8 @@ class _Domain:
     is_gone: bool = False
     is_ending: bool = False
     """Whether the core has asked for the domain to be destroyed."""
+    is_stopped: bool = False
+    """Whether `Stopping` has left only its disk, so that the hypervisor does not know it."""
     suspended_since_s: float | None = None
     suspended_s: float = 0.0
     power_chain: asyncio.Task[None] | None = None
@@ -123,16 +127,19 @@ class LocalDomains:
         boot_limit_s: float = math.inf,
         unapplied_file: Path | None = None,
         releases_memory: bool = False,
+        stops_passive: bool = False,
     ) -> None:
         """Store the arguments; `open` connects to the hypervisor.
 
         `background_weight` returns the current CPU share of domains that no client waits for, such as booting ones.
         `boot_limit_s` is the timeout of `connect`. A domain that has used half of it gets a full CPU share.
         With `releases_memory`, suspended domains give memory back; see `Suspension`.
+        With `stops_passive`, they are stopped instead; see `Stopping`. `on_domain_linked` then follows each boot.
         """
         self._background_weight = background_weight
         self._boot_limit_s = boot_limit_s
-        self._releases_memory = releases_memory
+        self._releases_memory = releases_memory and not stops_passive
+        self._stops_passive = stops_passive
         self._hypervisor = hypervisor
         self._connect = connect
         self._handler = handler
@@ -172,7 +179,10 @@ class LocalDomains:
             await self._end_former(former)
             if former.is_ending:
                 return False  # it was retired meanwhile
-        suspension = Suspension(domain, self._hypervisor, self.send, self._handler.on_domain_event)
+        means = domain, self._hypervisor, self.send, self._handler.on_domain_event
+        suspension = Suspension(*means)
+        if self._stops_passive:
+            suspension = Stopping(*means, disconnect=lambda: self._disconnect(record), boot=lambda: self._wake(record))
         self._domains[domain] = record = _Domain(spec, suspension)
         if not spec.reuse_disk and not spec.is_updater:
             self._unapplied.on_fresh_boot(domain)
@@ -200,7 +210,7 @@ class LocalDomains:
         if answer is None:
             return False
         record.link, hello = answer
-        record.service, record.version = hello.service, hello.version
+        record.has_answered, record.service, record.version = True, hello.service, hello.version
         if record.is_hurried and not is_filled:
             with contextlib.suppress(UnknownDomain):
                 await self._set_weight(record, self._background_weight())
@@ -209,6 +219,41 @@ class LocalDomains:
         self._handler.on_domain_event("domain_booted", domain, boot_ms=round(1000 * (time.monotonic() - started_s)))
         self._handler.on_domain_linked(domain, hello)
         return True
+
+    def _disconnect(self, record: _Domain) -> None:
+        """Prepare for a stop that is no failure."""
+        record.is_stopped = True
+        record.suspended_since_s = record.suspended_since_s or time.monotonic()
+        if record.link is not None:
+            record.link.close()
+            record.link = None
+
+    async def _wake(self, record: _Domain) -> None:
+        """Boot a stopped domain from its disk. If that fails, it is gone.
+
+        Raises:
+            HypervisorError: it is gone, or the hypervisor cannot be reached.
+        """
+        domain, started_s, answer = record.spec.domain_id, time.monotonic(), None
+        record.spec = replace(record.spec, reuse_disk=True)
+        try:
+            await self._hypervisor.define(record.spec)
+            record.is_stopped = False
+            await self._set_weight(record, record.weight)
+            if not record.is_gone:
+                await self._hypervisor.start(domain)
+                answer = await self._first_answer(record)
+        except HypervisorUnavailable:
+            raise
+        except (HypervisorError, LinkError, OSError) as error:
+            if not record.is_gone:
+                self._note_unapplied_update(domain, str(error))
+                self._gone(domain, f"it did not boot from its disk: {error}")
+        if answer is None:
+            raise UnknownDomain(f"{domain} has stopped")
+        record.link, hello = answer
+        self._handler.on_domain_event("sleeper_booted", domain, boot_ms=round(1000 * (time.monotonic() - started_s)))
+        self._handler.on_domain_linked(domain, hello)
 
     async def _hurry(self, record: _Domain) -> None:
         """Give a slow boot a full CPU share. On a saturated host, it would never finish with the background share."""
@@ -219,7 +264,8 @@ class LocalDomains:
 
     async def _set_weight(self, record: _Domain, weight: float) -> None:
         record.weight = weight
-        await self._hypervisor.set_cpu_weight(record.spec.domain_id, weight)
+        if not record.is_stopped:
+            await self._hypervisor.set_cpu_weight(record.spec.domain_id, weight)
 
     async def _end_former(self, former: _Domain) -> None:
         """Destroy an earlier instance of the domain. It may be unresponsive but alive: a VM pauses on a full disk."""
@@ -297,14 +343,16 @@ class LocalDomains:
         if before is not None and not before.done():
             await asyncio.wait([before])
         domain = record.spec.domain_id
+        is_switch = self._stops_passive and action in (PowerAction.SUSPEND, PowerAction.RESUME)
+        timeout_s = HYPERVISOR_TIMEOUT_S + (self._boot_limit_s if is_switch else 0)
         try:
-            async with load_timeout(HYPERVISOR_TIMEOUT_S):
+            async with load_timeout(timeout_s):
                 await self._ask_until_answered(record, action)
         except (HypervisorError, TimeoutError) as error:
-            reason = str(error) or f"no answer in {HYPERVISOR_TIMEOUT_S:g} s"
+            reason = str(error) or f"no answer in {timeout_s:g} s"
             if action is PowerAction.DESTROY:
                 self.spawn(self._destroy_later(record, reason))
-            else:
+            elif not record.is_gone:
                 self._gone(domain, f"the hypervisor failed to {action.value} it: {reason}")
             return
         self._handler.on_power_done(domain, action)
@@ -360,7 +408,9 @@ class LocalDomains:
         """
         if domain not in self._domains:
             raise UnknownDomain(f"{domain} is not a domain of this server")
-        if how == "destroy":
+        if how == "destroy" and self._domains[domain].is_stopped:
+            self._gone(domain, "it was destroyed while it was stopped")
+        elif how == "destroy":
             await self._hypervisor.destroy(domain, keep_disk=True)
         else:
             await (self._hypervisor.suspend if how == "suspend" else self._hypervisor.resume)(domain)
@@ -379,7 +429,7 @@ class LocalDomains:
 
     def _on_event(self, event: DomainEvent) -> None:
         record = self._domains.get(event.domain_id)
-        if record is None:
+        if record is None or record.is_stopped:
             return
         if event.state is DomainState.SUSPENDED:
             record.suspended_since_s = event.monotonic_s
@@ -459,9 +509,9 @@ class LocalDomains:
         return tuple(sorted(names))
 
     def suspension(self, domain: DomainId) -> Suspension:
-        """Return the means to wake and ping a domain. Raises `UnknownDomain` unless it is connected."""
+        """Return the means to wake and ping a domain. Raises `UnknownDomain` if it is gone or on its first boot."""
         record = self._domains.get(domain)
-        if record is None or record.link is None:
+        if record is None or record.is_gone or not record.has_answered:
             raise UnknownDomain(f"{domain} is not running")
         return record.suspension
 
@@ -471,7 +521,7 @@ class LocalDomains:
         return "kept" if record is None else record.suspension.memory
 
     def suspended_s(self, domain: DomainId) -> float:
-        """Return the total time, in seconds, for which the hypervisor has reported the domain as suspended."""
+        """Return the total time, in seconds, for which the domain was suspended or stopped."""
         record = self._domains.get(domain)
         if record is None:
             return 0.0

@@ -63,21 +63,21 @@ class Suspension:
         """Pause the domain, now or when it need no longer be awake. Raises `HypervisorError`."""
         async with self._switching:
             if not self._awake_count:
-                await self._hypervisor.suspend(self._domain)
+                await self._pause()
             self._wanted.set()
 
     async def resume(self) -> None:
         """Let the domain run. Raises `HypervisorError`."""
         async with self._switching:
             self._wanted.clear()
-            await self._hypervisor.resume(self._domain)
+            await self._unpause()
 
     @asynccontextmanager
     async def awake(self) -> AsyncIterator[None]:
         """Keep the domain running, even if the core wants it suspended. Raises `HypervisorError`."""
         async with self._switching:
             if self._wanted.is_set() and not self._awake_count:
-                await self._hypervisor.resume(self._domain)
+                await self._unpause()
             self._awake_count += 1
         try:
             yield
@@ -85,7 +85,13 @@ class Suspension:
             async with self._switching:
                 self._awake_count -= 1
                 if self._wanted.is_set() and not self._awake_count and not self._is_closed:
-                    await self._hypervisor.suspend(self._domain)
+                    await self._pause()
+
+    async def _pause(self) -> None:
+        await self._hypervisor.suspend(self._domain)
+
+    async def _unpause(self) -> None:
+        await self._hypervisor.resume(self._domain)
 
     async def ping(self, token: int) -> None:
         """Send a `Ping`, and wait for its `Pong`, which the core will not see. Raises `UnknownDomain` if it stops."""

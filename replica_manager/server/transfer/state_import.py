@@ -53,6 +53,7 @@ class StateImport:
         self._state = state
         self._name = name
         self._first = first
+        self._loaded: set[DomainId] = set()
         self._connect = connect
         self._timeout_s = timeout_s
         self._record = record
@@ -82,7 +83,7 @@ class StateImport:
             StateNotTaken: the domain did not accept the state, or returned a different one.
             StateFileDamaged: the file changed during the import.
         """
-        if spec.domain_id not in self._first:
+        if spec.domain_id not in self._first or (spec.reuse_disk and spec.domain_id in self._loaded):
             return await self._connect(spec, on_frames, on_closed)
         session = _conversation(spec.domain_id, self._timeout_s)
         link, hello = await self._connect(spec, session.on_frames, session.on_closed)
@@ -90,6 +91,7 @@ class StateImport:
         try:
             await self._import(session, link, hello)
             session.hand_over(on_frames, on_closed)
+            self._loaded.add(spec.domain_id)
             data = {"domain": spec.domain_id, "file": self._name, "parts": self._state.part_count}
             self._record("state_imported", {**data, "digest": self._state.content_digest.hex()})
         except BaseException:

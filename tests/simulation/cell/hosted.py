@@ -204,17 +204,21 @@ class HostedDomains:
                 self._server.history.faulty.pop(domain, None)  # every rule holds for it again
             self._start(domain, disk, BOOT_US)
 
-    def _start(self, domain: DomainId, disk: FakeDisk, boot_us: tuple[int, int]) -> None:
+    def _new_replica(self, domain: DomainId, disk: FakeDisk) -> FakeDomain:
         server = self._server
-        self.disks[domain] = disk
         replica = FakeDomain(domain, ROWS_PER_PART, disk)
         if server.options.is_best_effort:
             replica = RewindingDomain(domain, ROWS_PER_PART, disk, server.world.random)
-        self.running[domain] = replica
-        if server.options.image_defect and self.images.get(domain) == DEFECTIVE_IMAGE:
-            self.misbehaviours[domain] = ImageDefect(server, domain)
         replica.is_blocking = server.options.is_blocking
         replica.newest_format = newest_format(self.images.get(domain, ""))
+        return replica
+
+    def _start(self, domain: DomainId, disk: FakeDisk, boot_us: tuple[int, int]) -> None:
+        server = self._server
+        self.disks[domain] = disk
+        replica = self.running[domain] = self._new_replica(domain, disk)
+        if server.options.image_defect and self.images.get(domain) == DEFECTIVE_IMAGE:
+            self.misbehaviours[domain] = ImageDefect(server, domain)
         reads = server.options.reads
         if reads is not None and server.world.random.random() >= reads.plain_share:
             replica.lanes, replica.read_prefixes = reads.lanes, reads.prefixes
@@ -276,6 +280,10 @@ class HostedDomains:
                 self.running.pop(domain, None)
                 self.suspended.discard(domain)
                 self._ending.discard(domain)
+            if boot_us and action is PowerAction.SUSPEND:
+                self._stop(domain)
+            elif boot_us and action is PowerAction.RESUME and not self._wake(domain):
+                return
             server.core.on_power_done(domain, action)
             if action is PowerAction.SUSPEND:
                 self.suspended.add(domain)
@@ -285,7 +293,27 @@ class HostedDomains:
                     self._answer(domain)
             server.touch()
 
-        server.later(server.world.random.randrange(1000, self._power_us_max), done)
+        boot_us = 1000 * server.options.stopped_boot_ms
+        limit_us = boot_us if boot_us and action is PowerAction.RESUME else self._power_us_max
+        server.later(server.world.random.randrange(1000, limit_us), done)
+
+    def _stop(self, domain: DomainId) -> None:
+        """Replace a passive replica by what a boot will find on its disk: only what it has synced."""
+        former = self.running[domain]
+        former.disk.lose(former.disk.unsynced_count)
+        replica = self.running[domain] = self._new_replica(domain, former.disk)
+        replica.lanes, replica.read_prefixes = former.lanes, former.read_prefixes
+        replica.executed, replica.applied = former.executed, former.applied
+        self._server.history.event(self._server.number, "passive replica stopped")
+
+    def _wake(self, domain: DomainId) -> bool:
+        """End the boot of a stopped replica, and return whether its wrapper has answered."""
+        hello = self._behaviour(domain).hello(self.running[domain].hello())
+        if hello is None:
+            self.kill(domain, "its wrapper says nothing")
+            return False
+        self._server.core.on_domain_linked(domain, hello)
+        return True
 
     def feed(self, domain: DomainId, frame: ToWrapper) -> None:
         """Send a frame; the answer follows."""

@@ -195,6 +195,8 @@ class Options:
     """Clean disks whose later clones all misbehave alike."""
     image_defect: str = ""
     """What all domains on the defective image get wrong; one of `images.DEFECTS`."""
+    stopped_boot_ms: int = 0
+    """Passive replicas are stopped, and take up to this long to boot; 0: they are suspended."""
 
     @property
     def mode(self) -> Mode:
@@ -220,12 +222,15 @@ class Options:
             stall_start_ms=250,
             feed=self.feed_settings(),
             faults=FaultSettings(
-                stall_start_ms=250, stall_max_ms=4_000, extra_active=self.mode.extra_active(self.extra_active)
+                stall_start_ms=250,
+                stall_max_ms=4_000,
+                extra_active=self.mode.extra_active(self.extra_active),
+                boot_ms=self.stopped_boot_ms,
             ),
             watch=WatchSettings(applied_timeout_ms=3_000, state_timeout_ms=2_000, execution_limit_ms=8_000),
             repair=RepairSettings(
                 is_immediate=self.mode.has_passive_replicas,
-                timeout_ms=2_000,
+                timeout_ms=2_000 + self.stopped_boot_ms,
                 feed=self.feed_settings(),
                 fetch_bytes_max=self.fetch_bytes_max,
                 domains_to_join=len(self.mode.first_roles),
@@ -236,7 +241,7 @@ class Options:
             backlog=self.backlog,
             clean_disks=self.clean_disks,
             records_kept=self.records_kept,
-            disputes=DISPUTES,
+            disputes=replace(DISPUTES, timeout_ms=DISPUTES.timeout_ms + self.stopped_boot_ms),
             resolves_held=self.resolves_held,
             asks_for_reads=self.reads is not None,
             has_several_images=bool(self.layout),
@@ -262,6 +267,7 @@ class Options:
             batch_bytes_max=4_000,
             is_passive_kept_running=False,
             has_updates=self.mode.has_passive_replicas,
+            is_passive_stopped=self.stopped_boot_ms > 0,
         )
 
 
