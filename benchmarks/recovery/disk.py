@@ -170,8 +170,8 @@ def measure(name: str, directory: Path, images: Path, size_mib: int, report: Rep
         peaks = Peaks(cell, kind, backups)
         report(f"{name}: writing {size_mib} MiB")
         for piece, template in itertools.product(range(pieces), kind.fill):
-            store.run([_command(template, piece, 0)], False)
-        with _repeating(peaks.sample, SAMPLE_S):
+            store.run([command_of(template, piece, 0)], False)
+        with repeating(peaks.sample, SAMPLE_S):
             peaks.snapshot_bytes = _back_up(cell, backups)
             former = peaks.of_domains()
             run_recovery(cell, ignore, is_resilient=True)
@@ -183,7 +183,7 @@ def measure(name: str, directory: Path, images: Path, size_mib: int, report: Rep
         peaks.by_part.clear()
         peaks.sample()
         peaks.loaded_bytes = peaks.by_part["live"]
-        with _repeating(peaks.sample, SAMPLE_S):
+        with repeating(peaks.sample, SAMPLE_S):
             _disturb(store, kind, pieces, backups, peaks, lambda line: report(f"{name}: {line}"))
     if name != "nfs" and not peaks.has_seen_compaction:
         raise LoadFailed(f"{name}: no sample has seen a compaction; raise --size-mib")
@@ -194,10 +194,10 @@ def _disturb(store: Store, kind: Kind, pieces: int, backups: Path, peaks: Peaks,
     cell, written = store.cell, list[int]()
 
     def overwrite() -> None:
-        store.run([_command(kind.overwrite, len(written) % pieces, 1 + len(written))], False)
+        store.run([command_of(kind.overwrite, len(written) % pieces, 1 + len(written))], False)
         written.append(0)
 
-    with _repeating(overwrite, PASS_S / pieces) as require_running:
+    with repeating(overwrite, PASS_S / pieces) as require_running:
         report("overwriting all data")
         wait_until(lambda: require_running() and len(written) > 1.25 * pieces, "all data is overwritten", 3600)
         report("a resilient recovery")
@@ -237,7 +237,7 @@ def _compare(kind: Kind, peaks: Peaks, at_rest: dict[str, int], size_mib: int) -
     }
 
 
-def _command(template: str, piece: int, salt: int) -> str:
+def command_of(template: str, piece: int, salt: int) -> str:
     return template.format(piece=piece, first=piece * _ROWS + 1, last=(piece + 1) * _ROWS, salt=f"-{salt}-")
 
 
@@ -253,7 +253,7 @@ def _back_up(cell: MeasuredCell, directory: Path) -> int:
 
 
 @contextmanager
-def _repeating(work: Callable[[], None], interval_s: float) -> Iterator[Callable[[], bool]]:
+def repeating(work: Callable[[], None], interval_s: float) -> Iterator[Callable[[], bool]]:
     """Repeat `work` in a thread. The function that is provided raises its error, as does the end of the block."""
     is_over = threading.Event()
 

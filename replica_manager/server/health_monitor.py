@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from agreement.identifiers import MemberId
 from agreement.interface import AgreementNode
-from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.copies import distinct_copies
 from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.execution.power import Power
 from replica_manager.core.health.judgement import Facts
@@ -119,7 +119,7 @@ class HealthMonitor:
         named = node.configuration.latest_incarnation
         booting = {member.number for member, report in reports.items() if report.is_booting}
         # A clean domain holds the state, is not suspected, and is on a server that is not booting.
-        clean = [record for record in copies(cell) if not record.suspicion and record.server not in booting]
+        clean = [record for record in distinct_copies(cell) if not record.suspicion and record.server not in booting]
         has_passive = cell.mode.has_passive_replicas and not core.keeps_server
         relied_on = Role.PASSIVE if has_passive else Role.ACTIVE
         status = core.status()

@@ -22,7 +22,7 @@ from replica_manager.core.cell.effects import RecoveryBegan, RecoveryEnded, Requ
 from replica_manager.core.cell.entries import Suspected, encode_entry
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.transitions.clones import has_clones, lasting_twin
+from replica_manager.core.cell.transitions.clones import has_clones
 from replica_manager.core.clean_disks.records import (
     DIRECTORIES,
     Build,
@@ -309,8 +309,7 @@ class CleanDisks:
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """Begin the next job. Called only while this server is serving."""
         self._now_ms = now_ms
-        if self._cell.table.origins:
-            self._maybe_replace_twin(output)
+        self._maybe_replace_twin(output)
         if not self.settings.state_bytes_min:
             self._distrust("clean_disk_bytes_min is 0")
         self._follow_rebuild(output)
@@ -324,7 +323,7 @@ class CleanDisks:
             self._maybe_rebuild(output)
 
     def _maybe_replace_twin(self, output: CoreOutput) -> None:
-        twin = lasting_twin(self._cell, self._server)
+        twin = self._need.active_twin()
         if twin is not None and self._now_ms - self._suspected_ms >= ORDER_AGAIN_MS:
             self._suspected_ms = self._now_ms
             output.proposals.append(encode_entry(Suspected(twin, SHARES_ORIGIN, self._cell.sequence)))

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.recoveries import Renewal
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.clones import lasting_twins
 from replica_manager.core.cell.transitions.recovery import in_order_of_renewal
 from replica_manager.core.cell.transitions.restart import stays_without_domains
 from replica_manager.core.clean_disks.records import CleanDisk
@@ -107,7 +108,8 @@ class FreshNeed:
         if member is None or not member.is_live:
             return False
         if any(record.is_clean_passive for record in own):
-            return bool(self._cell.roll_outs.settled) and lacks_image(self._cell, self._server)
+            lacks_one = bool(self._cell.roll_outs.settled) and lacks_image(self._cell, self._server)
+            return lacks_one or bool(lasting_twins(self._cell, self._server))
         lasting = self._cell.lasting
         healthy = [record for record in lasting if record.server == self._server and not record.suspicion]
         if self.keeps_server and any(record.suspicion and record.role is Role.PASSIVE for record in own):
@@ -116,6 +118,14 @@ class FreshNeed:
             return False  # one of its active domains is about to become passive
         # A server without any domain normally leaves the cell instead, and rejoins with two fresh domains.
         return any(record.role in (Role.ACTIVE, Role.PASSIVE) for record in own) or self.is_urgent
+
+    def active_twin(self) -> DomainId | None:
+        """Return the newer of two active twins that would both stay active. Only a suspicion replaces it (D6)."""
+        twins = lasting_twins(self._cell, self._server)
+        if not twins or any(record.role is Role.PASSIVE for record in twins):
+            return None
+        is_surplus = len(self._cell.lasting) > self._cell.threshold + self._settings.extra_active
+        return None if is_surplus and not self.keeps_server else twins[-1].domain
 
     @property
     def is_immediate(self) -> bool:

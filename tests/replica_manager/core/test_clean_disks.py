@@ -8,7 +8,7 @@ from replica_manager.core.cell.entries import Cloned, DomainReady, RecoveryPoint
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, REBUILD
-from replica_manager.core.cell.transitions.clones import apply_cloned, lasting_twin
+from replica_manager.core.cell.transitions.clones import apply_cloned
 from replica_manager.core.cell.transitions.state_points import apply_point, apply_ready
 from replica_manager.core.clean_disks.records import CleanDisk, CleanDiskSettings, Update
 from replica_manager.core.clean_disks.upkeep import CleanDisks
@@ -69,9 +69,12 @@ def test_lasting_twins_are_one_copy_and_one_of_them_is_replaced() -> None:
     server = Server()
     server.cell.table.origins["s0.g1"] = server.cell.table.origins["s1.g1"] = FIRST.origin
     server.add_clone("s0.g3", FIRST.origin)
-    assert (sound_count(server.cell), lasting_twin(server.cell, 0)) == (4, None)
+    assert (sound_count(server.cell), server.need.is_there) == (4, False)
     server.retire("s0.g2")
-    assert (sound_count(server.cell), lasting_twin(server.cell, 0)) == (3, "s0.g3")
+    assert (sound_count(server.cell), server.need.is_there, server.need.active_twin()) == (3, True, None)
+    server.cell.table.change(server.cell.domains["s0.g3"], Role.ACTIVE, "promoted", 4)
+    server.need.keeps_server = True
+    assert server.need.active_twin() == "s0.g3"
     assert CellState.decode(server.cell.encode()).table.origins == server.cell.table.origins
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from agreement.changes import Change, Entry
 from agreement.paxos.node import Node
 from replica_manager.core.cell.entries import Progress, Stopped, Suspected, decode_entry
-from replica_manager.core.cell.transitions.clones import lasting_twin
+from replica_manager.core.cell.transitions.clones import lasting_twins
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.faults.role_plan import plan_roles
@@ -46,7 +46,7 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
         and is_complete
         and not core.keeps_server
         and core.clean_disks.due() != {},
-        "two domains are twins": lasting_twin(core.cell, server.number) is not None,
+        "two domains are twins": bool(lasting_twins(core.cell, server.number)),
         "a fresh domain is under way": core.parts.need.fresh is not None,
         "a recovery is under way": core.cell.recoveries.current is not None,
         # One that has left out a server is repeated only when all servers are back.

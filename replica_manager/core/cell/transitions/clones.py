@@ -5,7 +5,7 @@ That disk is the clone's *origin*. Clones of one origin are *twins*, and share i
 Source: docs/internals/rules/clean-disks.md, D7: twins count as one.
 """
 
-from replica_manager.core.cell.copies import copies, distinct_copies
+from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import Effect, RepairRefused
 from replica_manager.core.cell.entries import Cloned, NextBooted
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT
@@ -13,6 +13,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.recovery import apply_booted
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import CLONED
+from replica_manager.protocol.roles import DomainRecord
 from replica_manager.protocol.version import CLONES_SINCE
 
 
@@ -39,14 +40,16 @@ def apply_cloned(cell: CellState, sequence: int, entry: Cloned) -> tuple[Effect,
     return effects
 
 
-def lasting_twin(cell: CellState, server: int) -> DomainId | None:
-    """Return a domain that must be replaced, because the only unsuspected domains of its server are twins.
+def lasting_twins(cell: CellState, server: int) -> list[DomainRecord]:
+    """Return the unsuspected domains of a server, if they are all twins, so that it needs another one.
 
     A fresh domain avoids the origin of the domain that is expected to stay. A fault may make the other one stay.
     """
+    if not cell.table.origins:
+        return []
     current = cell.recoveries.current
     if current is not None and current.of_server(server) is not None:
-        return None
+        return []
     sound = [record for record in copies(cell) if record.server == server and not record.suspicion]
-    distinct = [record for record in distinct_copies(cell) if record in sound]
-    return sound[-1].domain if len(sound) > len(distinct) == 1 else None
+    sources = {cell.table.source_of(record.domain) for record in sound}
+    return sound if len(sound) > len(sources) == 1 else []
