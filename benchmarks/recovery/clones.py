@@ -27,6 +27,7 @@ from typing import Final
 from benchmarks.harness.cell import HEADER, MeasuredCell
 from benchmarks.harness.disk_use import named_files
 from benchmarks.harness.environment import environment
+from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import print_line, write_report
 from benchmarks.harness.run_directory import measuring_in
 from benchmarks.recovery.disk import KINDS, PIECES_PER_MIB, Kind, command_of, repeating
@@ -121,7 +122,8 @@ def _measure(store: Store, kind: Kind, pieces: int, costs: Costs, directory: Pat
             os.killpg(os.getpgid(first_process(cell, cell.domain(1, "active"))), signal.SIGKILL)
             wait_until(lambda: cell.events_since(newest, ["repaired"]), "the repair", PATIENCE_S)
         wait_until_at_rest(cell)
-    cell.checkpoint()
+    if len(set(cell.checkpoint()["digests"].values())) != 1:
+        raise LoadFailed("the states of the replicas differ")
     costs.figures |= {"data_mib": round(data_bytes / MIB), "disk_factor": round(max(used) / 2 / data_bytes, 1)}
 
 
