@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from exec_wrapper.protocol.wire import Pong, StateSet
-from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.copies import copies, distinct_copies
 from replica_manager.core.cell.effects import RecoveryBegan, RecoveryEnded, RequestResolved
 from replica_manager.core.cell.entries import Suspected, encode_entry
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
@@ -357,9 +357,11 @@ class CleanDisks:
     # -- rebuilds ----------------------------------------------------------------------------------------------
 
     def _is_calm(self) -> bool:
-        """Whether the passive replicas alone can send a snapshot, and nothing more urgent needs the processor."""
+        """Whether enough replicas can serve while others send a snapshot, and nothing more urgent is being done."""
         cell = self._cell
-        is_whole = cell.f_prime == cell.f and cell.has_all_roles and not any(one.suspicion for one in copies(cell))
+        sound = [record for record in distinct_copies(cell) if not record.suspicion]
+        is_complete = len(sound) == len(copies(cell)) >= len(cell.mode.first_roles) * cell.mode.server_count
+        is_whole = is_complete and (cell.has_all_roles or self._need.keeps_server)
         is_renewing = cell.recoveries.current is not None or cell.roll_outs.current is not None
         return is_whole and not is_renewing and cell.state_point is None and self._need.fresh is None
 

@@ -42,10 +42,7 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
         f"checkpoint {core.cell.open_point} is open": core.cell.open_point > 0,
         "an export is under way": core.parts.export.is_under_way,
         "a clean disk is being written": core.clean_disks.job is not None or core.clean_disks.is_rebuilding,
-        "a clean disk is missing": core.clean_disks.is_wanted
-        and is_complete
-        and not core.keeps_server
-        and core.clean_disks.due() != {},
+        "a clean disk is missing": core.clean_disks.is_wanted and is_complete and core.clean_disks.due() != {},
         "two domains are twins": bool(lasting_twins(core.cell, server.number)),
         "a fresh domain is under way": core.parts.need.fresh is not None,
         "a recovery is under way": core.cell.recoveries.current is not None,

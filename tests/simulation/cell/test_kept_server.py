@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from exec_wrapper.protocol.wire import DAEMON_LOST, Executed
+from replica_manager.core.clean_disks.records import CleanDiskSettings
 from replica_manager.core.voting import presence
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
@@ -86,6 +87,15 @@ def test_a_faulty_domain_is_replaced_by_an_active_one(seed, fault):
     assert run.servers[0].core.cell.domains[DOMAINS[0]].role is Role.RETIRED
     assert are_all_active(run)
     assert failures(run) == []
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_domains_that_are_all_active_get_clean_disks_and_are_replaced_by_clones(seed):
+    run = kept_run(seed, is_faulty=True, clean_disks=CleanDiskSettings(1, 20), recovery_updates=100)
+    run.world.after(4_000_000, lambda: run.servers[0].misbehave(DOMAINS[0], WrongUpdate(run.world.random)))
+    run.go()
+    assert run.history.events["domain_cloned"] >= 3
+    assert (are_all_active(run), failures(run)) == (True, [])
 
 
 class Lives:
