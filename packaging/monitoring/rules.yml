@@ -125,11 +125,11 @@ groups:
             spare_last_alarm_age_seconds{
               alarm!~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned|replicas_split|standby_lags|follower_silent|standby_refused|host_recovery_overdue"
+              alarm!~"update_not_applied|effect_abandoned|replicas_split|standby_lags|follower_silent|standby_refused|host_recovery_overdue|rebuild_overdue"
             } < 900 or increase(spare_alarms_total{
               alarm!~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned|replicas_split|standby_lags|follower_silent|standby_refused|host_recovery_overdue"
+              alarm!~"update_not_applied|effect_abandoned|replicas_split|standby_lags|follower_silent|standby_refused|host_recovery_overdue|rebuild_overdue"
             }[15m]) > 0
           )
         labels: {severity: warning}
@@ -341,6 +341,14 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} of cell {{ $labels.cell }} has completed no recovery for two intervals.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#recovery_overdue'
+
+      # The alarm is raised only once for each disk, so the alert follows the gauge too.
+      - alert: SpareRebuildOverdue
+        expr: count by (cell, instance) (spare_clean_disk_overdue == 1 or spare_last_alarm_age_seconds{alarm="rebuild_overdue"} < 120)
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} of cell {{ $labels.cell }} has a clean disk of twice the age at which its rebuild was due.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#rebuild_overdue'
 
       # The alarm repeats only once in each interval. One server is enough, so that a liar cannot silence the alert.
       - alert: SpareHostRecoveryOverdue

@@ -404,6 +404,18 @@ tests:
           - {labels: '{alertname="SpareRecoveryOverdue"}', value: 1}
           - {labels: '{alertname="SpareScrubOverdue"}', value: 1}
 
+  - name: a clean disk stays overdue long after its alarm, until it is rebuilt
+    interval: 1m
+    input_series:
+      - {series: 'spare_clean_disk_overdue{cell="shop", instance="a", directory="0"}', values: '0x4 1x55 0x10'}
+      - {series: 'spare_clean_disk_overdue{cell="shop", instance="a", directory="1"}', values: '0x71'}
+      - {series: 'spare_last_alarm_age_seconds{cell="shop", instance="a", alarm="rebuild_overdue"}', values: '_x5 0+60x66'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 3m}
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="SpareRebuildOverdue"}', value: 1}]}
+      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="SpareRebuildOverdue"}', value: 1}]}
+      - {expr: *firing, eval_time: 65m}
+
   - name: host recovery stays overdue long after its alarm, although one server denies it
     interval: 1m
     input_series:

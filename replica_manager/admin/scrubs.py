@@ -1,10 +1,12 @@
-"""The operator's view of scrubs: the ages of the last scrub and recovery, and a check of all disks on request."""
+"""The operator's view of upkeep: the ages of the last scrub, recovery and rebuilds, and a check of all disks."""
 
 import contextlib
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import asdict
 
 from replica_manager.admin.cell_view import CellView, look
 from replica_manager.admin.members import ask_all
@@ -12,7 +14,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.health import span_text
-from replica_manager.protocol.status import Status
+from replica_manager.protocol.status import CleanDisk, Status
 lazy from exec_wrapper.protocol.wire import SCRUB_DAMAGED, SCRUB_FAILED
 lazy from replica_manager.admin.host_recovery import window_of
 
@@ -37,17 +39,31 @@ class Age(NamedTuple):
     @property
     def text(self) -> str:
         """The age, for `spare status`."""
-        ago = "never" if self.age_s is None else f"{span_text(round(self.age_s) * 1_000_000)} ago"
+        ago = "never" if self.age_s is None else f"{_span(self.age_s)} ago"
         return ago + ", overdue" * self.is_overdue + ", not scheduled" * (not self.interval_s)
 
 
+def _span(span_s: float) -> str:
+    return span_text(round(span_s) * 1_000_000)
+
+
+def _clean_disk_text(disk: CleanDisk) -> str:
+    if disk.age_s is None:
+        return "missing" + ", being built" * disk.is_rebuilding
+    due = f"due in {_span(disk.due_in_s)}" if disk.due_in_s else "due"
+    remarks = ["overdue"] * disk.is_overdue + ["being rebuilt"] * disk.is_rebuilding
+    return ", ".join((f"{_span(disk.age_s)} old", *(remarks or [f"rebuild {due}"])))
+
+
 class Upkeep(NamedTuple):
-    """The last scrub and the last recovery of a cell."""
+    """The last scrub and the last recovery of a cell, and its clean disks."""
 
     scrub: Age
     recovery: Age
     not_covered: list[str]
     """What the servers' last scrubs have left out."""
+    clean_disks: Mapping[int, Sequence[CleanDisk]]
+    """By server. One that needs none is not listed."""
     window: Window | None = None
     """None without host recovery."""
 
@@ -57,6 +73,11 @@ class Upkeep(NamedTuple):
         ages = f"last scrub: {self.scrub.text}  last recovery: {self.recovery.text}"
         return [
             ages,
+            *(
+                f"clean disk {disk.directory} of s{server}: {_clean_disk_text(disk)}"
+                for server, disks in self.clean_disks.items()
+                for disk in disks
+            ),
             *([self.window.text] if self.window else []),
             *(f"not scrubbed: {text}" for text in self.not_covered),
         ]
@@ -65,7 +86,9 @@ class Upkeep(NamedTuple):
     def document(self) -> dict[str, object]:
         """The same as JSON."""
         ages = {"scrub": self.scrub._asdict(), "recovery": self.recovery._asdict()}
-        return {**ages, "not_covered": self.not_covered, **({"window": self.window._asdict()} if self.window else {})}
+        clean = [{"server": server, **asdict(disk)} for server, disks in self.clean_disks.items() for disk in disks]
+        optional = {"window": self.window and self.window._asdict(), "clean_disks": clean}
+        return {**ages, "not_covered": self.not_covered, **{key: value for key, value in optional.items() if value}}
 
 
 def upkeep_of(view: CellView, now_s: float) -> Upkeep:
@@ -90,7 +113,8 @@ def upkeep_of(view: CellView, now_s: float) -> Upkeep:
     recovery_interval_s = interval([answer.recovery_interval_s for answer in scheduling], rules.interval_s)
     scrub = age([answer.last_scrub_s for answer in answers], scrub_interval_s)
     recovery = age([answer.last_recovery_s for answer in answers], recovery_interval_s)
-    upkeep = Upkeep(scrub, recovery, sorted({answer.scrub_not_covered for answer in answers} - {""}))
+    clean_disks = {server: answer.clean_disks for server, answer in sorted(view.answers.items()) if answer.clean_disks}
+    upkeep = Upkeep(scrub, recovery, sorted({answer.scrub_not_covered for answer in answers} - {""}), clean_disks)
     if not rules.host_command:
         return upkeep
     return upkeep._replace(window=window_of(view, now_s))

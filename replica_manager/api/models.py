@@ -211,8 +211,21 @@ class Window(Model):
     reason: str
 
 
+class CleanDisk(Model):
+    """A disk on a copy of which a server starts its fresh domains."""
+
+    server: int
+    directory: int
+    age_s: float | None
+    """Seconds since the snapshot from which it was built. Null if the disk is missing."""
+    due_in_s: float
+    """Seconds until its rebuild is due; 0 if it is due now."""
+    is_overdue: bool
+    is_rebuilding: bool
+
+
 class Upkeep(Model):
-    """The last scrub and the last recovery."""
+    """The last scrub, the last recovery and the clean disks."""
 
     scrub: Routine
     recovery: Routine
@@ -220,6 +233,8 @@ class Upkeep(Model):
     """What the last scrubs have left out."""
     window: Window | None = None
     """Null without host recovery."""
+    clean_disks: list[CleanDisk] = []
+    """Empty in a cell that needs none."""
 
 
 class Cell(Model):

@@ -255,6 +255,18 @@ class Refresh(Struct):
     """None until it has ended."""
 
 
+class CleanDisk(Struct, frozen=True):
+    """A clean disk that the server has, or should have."""
+
+    directory: int
+    age_s: float | None
+    """The time since its snapshot was ordered; None if the disk is missing."""
+    due_in_s: float
+    """The time until its rebuild is due; 0 if it is due now."""
+    is_overdue: bool
+    is_rebuilding: bool
+
+
 class Store(Struct, frozen=True):
     """What the server's active domain says about its record store; see `wire.StoreReport`."""
 
@@ -461,6 +473,7 @@ class Status(Record, frozen=True, kw_only=True):
     buffer: Buffer | None = None
     refreshes: int | None = None
     last_refresh: Refresh | None = None
+    clean_disks: Sequence[CleanDisk] = ()
     suspected: Sequence[Accusation] = ()
     convicted: Sequence[Accusation] = ()
     snapshot_for: str | None = None

@@ -25,7 +25,7 @@ from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.intake.certificate_status import CertificateStatus, certificate_metrics
 from replica_manager.intake.forwarding import _KEPT_OF_PROXY
 from replica_manager.protocol.addresses import parse_address
-from replica_manager.protocol.status import Status
+from replica_manager.protocol.status import CleanDisk, Status
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.server.control.metrics import new_registry, render
 from tests.monitoring.shipped import MONITORING, alert_rules, panel_queries, promtool
@@ -117,8 +117,10 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(
     assert last['spare_client_requests_total{cell="shop",instance="s0",outcome="answered"}'] == answered
     assert last['spare_request_duration_seconds_count{cell="shop",instance="s0"}'] == answered
     assert last['spare_recoveries_ended_total{cell="shop",instance="s1",outcome="complete"}'] == 1
+    large = Status.of(server=0, clean_disks=[CleanDisk(0, 60, 600, False, False)])  # This cell is too small for them.
+    of_large = series_of({"s0": render(new_registry(lambda: large)).decode()})
     for one in (*rounds, last):
-        one |= series_of({"proxy": proxy_scrape})
+        one |= series_of({"proxy": proxy_scrape}) | {name: n for name, n in of_large.items() if "clean_disk" in name}
     used = re.findall(r"\bspare_\w+", " ".join([*panel_queries(), *(rule["expr"] for rule in alert_rules())]))
     of_https = {sample.name for family in certificate_metrics(CertificateStatus(0, 1)) for sample in family.samples}
     used = [name for name in used if name not in of_https]  # test_front_door_cell.py scrapes a cell that has them

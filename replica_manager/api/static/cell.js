@@ -1,7 +1,7 @@
 // The panels that show the cell as it is now: guarantee, members, CPU, storage and activity.
 
 import { h } from "./dom.js";
-import { ago, bytes, count, empty, icon, number, percent, prose, status, time } from "./parts.js";
+import { ago, bytes, count, duration, empty, icon, number, percent, prose, status, time } from "./parts.js";
 
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
@@ -127,6 +127,7 @@ const storageParts = (cell) => [
   cell.backup && backups(cell.backup),
   cell.upkeep && routine("scrub", cell.upkeep.scrub, cell.upkeep.not_covered),
   cell.upkeep && routine("recovery", cell.upkeep.recovery, []),
+  cell.upkeep?.clean_disks?.map(cleanDisk),
   cell.upkeep?.window && vulnerability(cell.upkeep.window),
   cell.servers.map((one) => disk(`Server ${one.id}`, one.disks)),
   cell.witnesses.map((one) => disk(`Witness ${one.id}`, one.disks)),
@@ -151,6 +152,16 @@ function routine(name, one, gaps) {
   return h("div.backup", { key: name },
     status(level, `${age}${one.is_overdue ? ", overdue" : one.interval_s ? "" : ", and none scheduled"}`),
     h("p.note", {}, prose(gaps.join(" · "))));
+}
+
+function cleanDisk(one) {
+  const isMissing = one.age_s == null;
+  const level = one.is_overdue ? "warning" : one.is_rebuilding ? "busy" : isMissing ? "warning" : "ok";
+  const name = `Clean disk ${one.directory} of server ${one.server}`;
+  const next = one.is_rebuilding ? "A rebuild is running" : one.due_in_s ? `Rebuild due in ${duration(one.due_in_s)}` : "Rebuild due now";
+  return h("div.backup", { key: name },
+    status(level, isMissing ? `${name} is missing` : `${name} built ${ago(one.age_s)}${one.is_overdue ? ", overdue" : ""}`),
+    h("p.note", {}, next));
 }
 
 function vulnerability(one) {

@@ -50,11 +50,12 @@ export const percent = (share) => `${(share * 100).toFixed(share < 0.0995 ? 1 : 
 export const bytes = (value) =>
   value >= 2 ** 30 ? `${(value / 2 ** 30).toFixed(1)} GiB` : `${Math.round(value / 2 ** 20)} MiB`;
 
-export function ago(seconds) {
-  if (seconds == null) return "never";
+export function duration(seconds) {
   const [unit, length] = [["days", 86400], ["h", 3600], ["min", 60]].find(([, one]) => seconds >= 2 * one) ?? ["s", 1];
-  return `${Math.round(seconds / length)} ${unit} ago`;
+  return `${Math.round(seconds / length)} ${unit}`;
 }
+
+export const ago = (seconds) => (seconds == null ? "never" : `${duration(seconds)} ago`);
 
 export const clock = (atUs) => new Date(atUs / 1000).toLocaleTimeString("en-GB");
 

@@ -17,6 +17,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.status import Drills, LinkVersion, SilentServer, Status, Versions
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.backup_mark import BackupMark
+from replica_manager.server.control.clean_disk_status import clean_disk_report
 from replica_manager.server.control.commands import ClockExchange, OperatorCommands, refuse_injection
 from replica_manager.server.control.event_stream import log_handlers
 from replica_manager.server.control.evidence import list_disputes, show_dispute
@@ -48,7 +49,7 @@ from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system import compiled
-from replica_manager.system.clock import OffsetClock
+from replica_manager.system.clock import OffsetClock, monotonic_ms
 lazy from replica_manager.server.control.drills.commands import DrillCommands
 lazy from replica_manager.server.control.fault_commands import FaultCommands
 
@@ -220,6 +221,7 @@ class ServerHandlers:
         facts |= member_report(self._config, self._own, self._transport.is_up, server.driver.counters.write_ms)
         facts |= server.tally.report() | self.backups.report() | self.scrubs.report()
         facts |= server.tally.overdue(proxy_deadline_s(self._config))
+        facts |= clean_disk_report(core.clean_disks, monotonic_ms())
         return member_status(self._config, self._own, server.started_s, facts)
 
     def _version(self) -> Versions:

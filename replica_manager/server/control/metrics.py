@@ -190,6 +190,13 @@ _DISK_MEASURES = (
     _Measure("spare_disk_free_bytes", "Free space for `state_dir` or a `storage` directory.", ("free_bytes",)),
     _Measure("spare_disk_size_bytes", "File system size of `state_dir` or a `storage` directory.", ("size_bytes",)),
 )
+_CLEAN_DISK_MEASURES = (
+    _Measure("spare_clean_disk_age_seconds", "Age of the snapshot from which a clean disk was built.", ("age_s",)),
+    _Measure("spare_clean_disk_due_seconds", "Time until a clean disk's rebuild is due; 0 if it is.", ("due_in_s",)),
+    _Measure("spare_clean_disk_overdue", "Whether a clean disk's rebuild is overdue.", ("is_overdue",)),
+    _Measure("spare_clean_disk_rebuilding", "Whether a clean disk is being rebuilt.", ("is_rebuilding",)),
+    _Measure("spare_clean_disk_missing", "Whether the server lacks a clean disk that it should have.", ("is_missing",)),
+)
 _DOMAIN_MEASURES = (
     _Measure("spare_domain_cpu_seconds", "CPU time of the domain's process.", ("cpu_seconds",), True),
     _Measure("spare_domain_memory_bytes", "Resident memory of the domain's process.", ("memory_bytes",)),
@@ -227,6 +234,9 @@ class StatusCollector(Collector):
         site = status.site_certificate
         yield from certificate_metrics(CertificateStatus(site.starts_s, site.expires_s, site.error) if site else None)
         yield _emulation(status.emulation_reason)
+        clean = [((str(one.directory),), asdict(one) | {"is_missing": one.age_s is None}) for one in status.clean_disks]
+        for measure in _CLEAN_DISK_MEASURES:
+            yield _family(measure, ("directory",), clean)
         domains = [((domain.domain, str(domain.server)), domain.document) for domain in status.domains]
         labels = ("domain", "server")
         for measure in _DOMAIN_MEASURES:

@@ -322,3 +322,21 @@ def test_the_window_of_vulnerability_is_shown_as_text(page: Page, dashboard: Das
     window = {"interval_s": 3600, "age_s": 10_800, "is_overdue": True, "reason": "<b>s2</b> was renewed longest ago"}
     assert re.search(r"Window of vulnerability began 3 .* ago, overdue<b>s2</b> was", page.evaluate(render, window))
     assert "Window of vulnerability unknown" in page.evaluate(render, window | {"age_s": None})
+
+
+def test_each_clean_disk_is_shown_with_its_age(page: Page, dashboard: Dashboard) -> None:
+    log_in(page, dashboard)
+    render = """async (clean_disks) => {
+      const load = (name) => import(new URL(name, document.querySelector("script[src]").src));
+      const [{ storage }, { render }] = await Promise.all([load("cell.js"), load("dom.js")]);
+      const routine = { interval_s: 0, age_s: null, is_overdue: false };
+      const upkeep = { scrub: routine, recovery: routine, not_covered: [], clean_disks };
+      const panel = document.createElement("div");
+      render(panel, storage({ upkeep, servers: [], witnesses: [] }));
+      return panel.textContent;
+    }"""
+    disk = {"server": 1, "directory": 0, "age_s": 10_800, "due_in_s": 600, "is_overdue": False, "is_rebuilding": False}
+    assert re.search(r"Clean disk 0 of server 1 built 3 .* agoRebuild due in 10 min", page.evaluate(render, [disk]))
+    assert "overdueRebuild due now" in page.evaluate(render, [disk | {"due_in_s": 0, "is_overdue": True}])
+    assert "is missingA rebuild is running" in page.evaluate(render, [disk | {"age_s": None, "is_rebuilding": True}])
+    assert "Clean disk" not in page.evaluate(render, [])
