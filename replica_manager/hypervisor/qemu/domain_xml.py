@@ -202,7 +202,7 @@ def _add_devices(devices: ElementTree.Element, spec: DomainSpec, settings: Machi
     if settings.emulator:
         _leaf(devices, "emulator", settings.emulator)
     if spec.disk_base is not None:
-        _add_disk(devices, spec.disk_path, spec.disk_base, settings.disk_cache)
+        _add_disk(devices, spec.disk_path, spec.disk_base, settings.disk_cache, spec.is_updater)
     ElementTree.SubElement(devices, "controller", type="usb", model="none")
     # Append mode lets the host truncate a flooded file. Otherwise QEMU would keep writing at its old offset.
     console = ElementTree.SubElement(devices, "serial", type="file")
@@ -216,9 +216,10 @@ def _add_devices(devices: ElementTree.Element, spec: DomainSpec, settings: Machi
     ElementTree.SubElement(devices, "memballoon", model="none")
 
 
-def _add_disk(devices: ElementTree.Element, overlay: Path, base: Path, cache: DiskCache) -> None:
+def _add_disk(devices: ElementTree.Element, overlay: Path, base: Path, cache: DiskCache, shrinks: bool) -> None:
     disk = ElementTree.SubElement(devices, "disk", type="file", device="disk")
-    ElementTree.SubElement(disk, "driver", name="qemu", type="qcow2", cache=cache)
+    discarding = {"discard": "unmap"} if shrinks else {}
+    ElementTree.SubElement(disk, "driver", discarding, name="qemu", type="qcow2", cache=cache)
     ElementTree.SubElement(disk, "source", file=str(overlay))
     # Name the backing file explicitly. The overlay's header cannot be trusted, because the last QEMU could write to it.
     backing = ElementTree.SubElement(disk, "backingStore", type="file")

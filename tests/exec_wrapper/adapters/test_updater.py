@@ -11,14 +11,16 @@ from unittest.mock import patch
 
 import pytest
 
-from exec_wrapper.adapter_contract import state_parts
+from exec_wrapper.adapter_contract import make_context, state_parts
 from exec_wrapper.adapters.factory import start_adapter
 from exec_wrapper.protocol.description import Command, Description, Request, StoreSpec
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
-from exec_wrapper.service_adapter import UPDATER_VARIABLE, Outcome, SequencedUpdate
+from exec_wrapper.records import RecordAdapter, Rows
+from exec_wrapper.service_adapter import UPDATER_VARIABLE, Outcome, RequestContext, SequencedUpdate
 from exec_wrapper.stores.service_state import ServiceState
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get, post
 from tests.exec_wrapper.database_servers import installed_server
+from tests.exec_wrapper.stores.redis.servers import native_redis
 from tests.scratch import scratch_directory
 
 
@@ -68,6 +70,63 @@ def test_an_updater_starts_no_application_and_its_clone_serves(shim_library: str
             assert state_parts(clone) == state_parts(active)
             for request in (get("/"), post("/")):
                 assert execute(clone, request) == execute(active, request)
+
+
+def test_a_clone_starts_the_kept_server(shim_library: str) -> None:
+    with closing(Sites(shim_library)) as sites:
+        description = sites.describe(keeps_server=True)
+        broken = replace(description, processes=[replace(description.processes[0], command=["false"])])
+        loaded = sites.start(keeps_server=True)
+        load(broken, loaded)
+        with running(description) as passive:
+            close(passive)
+        replace_with_copy(description)
+        with running(description) as clone:
+            outcome = execute(clone, get("/"))
+            assert outcome.reply.startswith(b"HTTP/1.1 200")
+            assert outcome == execute(loaded, get("/"))
+            assert state_parts(clone) == state_parts(loaded)
+            close(clone)
+
+
+@pytest.mark.db
+@pytest.mark.long
+def test_redis_is_rebuilt_from_a_closed_disk(shim_library: str) -> None:
+    with scratch_directory() as root:
+        host, processes, store = native_redis(root, f"{root}/run")
+        description = Description(
+            "redis",
+            "unix:/none",
+            processes=processes,
+            stores=[store],
+            commands=[Command("sql", ["redis-cli", "-e", "-h", host, "INCR"])],
+            state_directory=f"{root}/state",
+            run_directory=f"{root}/run",
+            shim_path=shim_library,
+        )
+        with running(description) as replica:
+            run(replica, "count")
+            close(replica)
+        with running(description, is_rebuilt=True) as replica:
+            update = SequencedUpdate(replica.cursor(), run(replica, "count").update)
+        with running(description, is_updater=True, is_rebuilt=True) as updater:
+            updater.apply_updates([update], update.sequence)
+            close(updater)
+        with running(description, is_rebuilt=True) as clone:
+            assert run(clone, "count").reply.endswith(b"3\n")
+
+
+def test_a_record_store_leaves_no_log(tmp_path: Path) -> None:
+    def count(request: bytes, context: RequestContext, rows: Rows) -> bytes:
+        rows.put(b"key", value := (rows.get(b"key") or b"") + request)
+        return value
+
+    for expected in (b"x", b"xx"):
+        with closing(RecordAdapter(count, tmp_path, service="count")) as adapter:
+            assert adapter.execute(b"x", make_context(adapter.cursor())).reply == expected
+            close(adapter)
+            assert adapter.take_notices()
+            assert not list(tmp_path.glob("*-wal"))
 
 
 def describe(kind: str, root: Path, shim_library: str) -> Description:

@@ -161,6 +161,10 @@ def test_flushes_reach_the_disk_unless_durability_is_given_up(spec: DomainSpec) 
     assert driver.attrib == {"name": "qemu", "type": "qcow2", "cache": "writeback"}
 
 
+def test_an_updater_may_discard_blocks(spec: DomainSpec) -> None:
+    assert parsed(dataclasses.replace(spec, is_updater=True)).find("devices/disk/driver[@discard='unmap']") is not None
+
+
 def test_a_machine_without_a_disk_image_has_no_disk(spec: DomainSpec) -> None:
     """A guest may live in its initial file system."""
     assert parsed(dataclasses.replace(spec, disk_base=None)).find("devices/disk") is None
