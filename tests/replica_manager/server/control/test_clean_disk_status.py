@@ -1,8 +1,6 @@
 """What the status, `spare status` and the metrics say about clean disks."""
 
-from types import SimpleNamespace
-from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -21,15 +19,13 @@ HOUR_MS = 3_600_000
 
 def status_at(now_ms: int, costs_ms: list[int], *, is_calm: bool = False) -> Status:
     """Return the status as a client gets it. Each disk was rebuilt at time 0, and the interval is an hour."""
-    cell = Mock(version=CLONES_SINCE, sequence=9, f=1, f_prime=int(is_calm), state_point=None, domains={})
-    cell.table.origins, cell.roll_outs.settled, cell.mode.server_count = {}, {}, 2
-    cell.recoveries.current = cell.roll_outs.current = None
-    cell.domains_in.return_value = ()
-    buffer, need = cast("Any", SimpleNamespace(prefix=4)), Mock(fresh=None)
+    cell, buffer, need = Mock(version=CLONES_SINCE, sequence=9), Mock(prefix=4), Mock(fresh=None)
+    cell.roll_outs.settled, cell.mode.server_count, need.active_twin.return_value = {}, 2, None
     disks = CleanDisks(0, CleanDiskSettings(1000, interval_ms=HOUR_MS), cell, buffer, need, Mock(), Mock())
     if costs_ms:
         disks.restore(CleanDisk(index, "", 5, 5, 5, 0, cost_ms) for index, cost_ms in enumerate(costs_ms))
-    disks.on_timer(now_ms, CoreOutput())
+    with patch.object(disks, "_is_calm", return_value=is_calm):
+        disks.on_timer(now_ms, CoreOutput())
     return Status.parse((Status.of(server=0) | clean_disk_report(disks, now_ms)).document)
 
 
