@@ -21,6 +21,7 @@ lazy from images.manifest import Manifest
 lazy from replica_manager.admin.checks.diversity import Diversity, Software, assess
 lazy from replica_manager.admin.checks.faults import fault_lines, faults_of
 lazy from replica_manager.admin.checks.preflight import disk_of
+lazy from replica_manager.admin.checks.reflinks import local_reflink_notes
 lazy from replica_manager.admin.fault_model import fault_model
 lazy from replica_manager.admin.local_catalog import local_catalog
 lazy from replica_manager.config.byzantine_rules import tolerance_of
@@ -60,6 +61,7 @@ def check(settings: Settings, output: str) -> int:
         errors = sum(finding.severity == "error" for finding in findings)
         config = None if errors else config
     diversity = None if config is None else diversity_of(config)
+    notes = [] if config is None else local_reflink_notes(config)
     tolerance = None
     if config is not None and fault_model(config.cell).has_membership:
         tolerance = tolerance_of(config)
@@ -69,10 +71,13 @@ def check(settings: Settings, output: str) -> int:
         scored = None if diversity is None else diversity_document(diversity)
         document = {"file": str(settings.path), "ok": errors == 0, "findings": rows, "diversity": scored}
         document["faults"] = None if config is None else faults_of(config)._asdict()
+        document["notes"] = notes
         print_json(document if tolerance is None else document | {"tolerance": tolerance._asdict()})
     else:
         for finding in findings:
             click.echo(finding.render(str(settings.path)))
+        for note in notes:
+            click.echo(f"{settings.path}: note: {note}")
         click.echo(f"{settings.path}: {check_summary(errors, len(findings) - errors)}", err=True)
         if config is not None:
             click.echo("\n".join(fault_lines(config)))

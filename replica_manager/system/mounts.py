@@ -1,4 +1,4 @@
-"""Tells which file systems are mounted, and which of those in /etc/fstab are not.
+"""Tells which file systems are mounted, which of those in /etc/fstab are not, and which have no reflinks.
 
 The Ansible role has a link to this file, so it uses only the standard library.
 
@@ -6,12 +6,17 @@ Source: proc(5), `mountinfo`; fstab(5). Both write white space and backslashes i
 """
 
 import contextlib
+import errno
+import fcntl
 import os
 import re
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 FSTAB = Path("/etc/fstab")
+_FICLONE = 0x40049409
+"""From ioctl_ficlone(2). A host's own Python may be too old to have it in `fcntl`."""
 
 
 def mount_table(process: int | None = None) -> str:
@@ -44,6 +49,17 @@ def lacks_mount(path: Path, point: Path) -> bool:
 def absent_mount(path: Path) -> Path | None:
     """Return the mount point in /etc/fstab whose file system `path` lacks, if there is one."""
     return next((point for point in _fstab_points() if lacks_mount(path, point)), None)
+
+
+def lacks_reflinks(directory: Path) -> bool:
+    """Return whether copies in `directory`, which may not exist yet, cannot share blocks. False if that is unknown."""
+    place = next((one for one in (directory, *directory.parents) if os.path.exists(one)), directory)
+    try:
+        with tempfile.TemporaryFile(dir=place) as source, tempfile.TemporaryFile(dir=place) as copy:
+            fcntl.ioctl(copy, _FICLONE, source.fileno())
+    except OSError as error:
+        return error.errno in (errno.EOPNOTSUPP, errno.ENOTTY)
+    return False
 
 
 def _fstab_points() -> Iterator[Path]:

@@ -56,6 +56,8 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """Whether it has an agreement log or domain disks."""
     absent_mounts: list[str] = []
     """The mount points in /etc/fstab that its state or its `storage` needs, and on which nothing is mounted."""
+    lacks_reflinks: bool = False
+    """Whether that is true of the file system of a `storage` directory."""
     is_active: bool = False
     """Whether systemd runs the unit, or is about to restart it."""
     is_running: bool = False

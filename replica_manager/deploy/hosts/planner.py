@@ -18,6 +18,7 @@ import msgspec
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.verdict import ERROR_LENGTH_MAX
 from replica_manager.admin.checks.machine import COST_WITHOUT_SWAP, SWAP_SETTING
+from replica_manager.admin.checks.reflinks import reflink_notes
 from replica_manager.config.changes import changed_keys, restart_keys
 from replica_manager.config.key_files import member_name
 from replica_manager.deploy.errors import DeployError
@@ -166,7 +167,7 @@ def _plan_supplies(survey: Survey, supplies: Supplies, plan: Plan, member: Membe
     if member.is_server:
         _plan_server_files(survey, supplies, plan, member)
     _plan_swap(survey, plan)
-    plan.notes += compare_processors(survey)
+    plan.notes += [*compare_processors(survey), *_reflink_notes(survey, [member])]
     return work
 
 
@@ -184,7 +185,7 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
         if server.is_server:
             _plan_server_files(survey, supplies, plan, server)
     _plan_swap(survey, plan)
-    plan.notes += compare_processors(survey)
+    plan.notes += [*compare_processors(survey), *_reflink_notes(survey, survey.members)]
     waiting = [member for member in survey.members if _plan_member(survey, plan, member)]
     _plan_turns(survey, plan, waiting)
     missing = [name for name in survey.hosts if name not in plan.hosts]
@@ -213,6 +214,11 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
         plan.notes += [f"{name} was left out, and may be faulty: {reason}" for name, reason in reasons.items()]
     else:
         plan.notes += [f"{name} cannot be reached and was left out" for name in missing]
+
+
+def _reflink_notes(survey: Survey, members: Sequence[MemberId]) -> list[str]:
+    lacking = [member for member in members if survey.of(member).lacks_reflinks]
+    return reflink_notes(survey.config, [f"the storage of {survey.host_of(member)}" for member in lacking])
 
 
 def _plan_swap(survey: Survey, plan: Plan) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from .spare_members import state_of
-from .spare_mounts import absent_mount
+from .spare_mounts import absent_mount, lacks_reflinks
 from .spare_status import ask_status, await_departure
 from .spare_supplies import PACKAGE, build_of, installed, release_of
 from .spare_swap import SwapFile
@@ -62,6 +62,7 @@ def inspect_member(member: Any, release: Path) -> dict[str, Any]:
     found = {
         "has_state": bool(state_of(member)),
         "absent_mounts": sorted({str(point) for point in map(absent_mount, places) if point}),
+        "lacks_reflinks": any(lacks_reflinks(Path(directory)) for directory in member["storage"]),
         "is_active": unit["ActiveState"] not in ("inactive", "failed"),
         "is_running": pid > 0,
         "is_enabled": unit.get("UnitFileState") == "enabled",
