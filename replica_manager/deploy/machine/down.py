@@ -19,7 +19,7 @@ from replica_manager.deploy.machine.network.cell_network import CellNetwork
 from replica_manager.deploy.machine.software_tpms import stop_tpms
 from replica_manager.deploy.machine.state_disks import find_state_disks
 from replica_manager.deploy.machine.supervisor.process import stop_supervisor
-from replica_manager.deploy.member_files import ASIDE, DISK, MEMBER_ENTRY
+from replica_manager.deploy.member_files import ASIDE, CLEAN_DISK, DISK, MEMBER_ENTRY
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.records.events.wording import counted
 from replica_manager.records.home import require_no_copy
@@ -297,7 +297,8 @@ def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
     require_no_linked_member(config)
     require_disks_mounted(config)
     require_no_foreign_disk(config)
-    disks = [*_domain_disks(config), *_domain_disks(config, FORMER_PREFIX), *_storage_marks(config)]
+    disks = [*_domain_disks(config), *_domain_disks(config, FORMER_PREFIX)]
+    disks += [*_domain_disks(config, pattern=CLEAN_DISK), *_storage_marks(config)]
     if is_marked(paths.state_dir):
         return [*disks, paths.state_dir]  # last, because the lock is on it
     if paths.state_dir.exists() and any(path.name != LOST_AND_FOUND for path in paths.state_dir.iterdir()):
@@ -321,10 +322,10 @@ def _own_storages(config: Config) -> Iterator[tuple[int, Path]]:
                 yield server.id, storage
 
 
-def _domain_disks(config: Config, prefix: str = "") -> Sequence[Path]:
+def _domain_disks(config: Config, prefix: str = "", pattern: str = DISK) -> Sequence[Path]:
     """Return the domain disks that do not go with a member's directory."""
     disks: list[Path] = []
     for number, storage in dict.fromkeys(_own_storages(config)):  # a server may name one directory twice
         with suppress(OSError if prefix else FileNotFoundError):  # Every start looks for hidden disks.
-            disks += _named(storage, prefix, rf"(?=s{number}\.){DISK}")
+            disks += _named(storage, prefix, rf"(?=s{number}\.){pattern}")
     return disks

@@ -2,6 +2,7 @@
 
 Only an upgrade can show that: it exports the state in a pause that outlasts a crash. Any other command leaves the logs
 and disks as `NAME.former-cell-TIME`, with one time for all. Only an operator deletes those.
+Clean disks are not kept, because a cell rebuilds them.
 
 While a new cell loads its state file, the former state is *hidden*, so that a failure can put it back.
 Each log and disk gets `FORMER_PREFIX` before its name. The served marker is renamed last and put back first, so the
@@ -42,6 +43,7 @@ from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.up import clear_leftovers, has_served
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
+from replica_manager.server.domains.clean_disk_removal import delete_clean_disks
 from replica_manager.server.storage.clean_stop import FORMER_CELL, LOG
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 from replica_manager.system.path_checks import raise_unless_absent
@@ -57,6 +59,7 @@ _CONTENTS = ".spare-contents"
 @contextmanager
 def kept_until_replaced(config: Config, report: Reporter, *, is_saved: bool = False) -> Iterator[None]:
     """Hide the state of a stopped cell that has served. If the block succeeds, keep it, or delete it if `is_saved`."""
+    _drop_clean_disks(config)
     shared_files = _shared_files(config)
     try:
         for path in reversed([*plan_fresh(config), *shared_files]):
@@ -75,6 +78,7 @@ def kept_until_replaced(config: Config, report: Reporter, *, is_saved: bool = Fa
 
 def keep_state(config: Config, report: Reporter) -> None:
     """Take the logs and disks of a stopped cell out of use, so that it can start without them."""
+    _drop_clean_disks(config)
     paths, files = CellPaths.of(config), plan_fresh(config)
     # A killed start may have left this mark. With it, files without a served marker count as worthless.
     remove_mark(paths.state_dir / BOOTSTRAP_MARK)
@@ -87,6 +91,11 @@ def keep_state(config: Config, report: Reporter) -> None:
     for path in files:
         _rename(path, path.with_name(path.name + suffix))
     report(_kept_text(suffix))
+
+
+def _drop_clean_disks(config: Config) -> None:
+    for server in config.server:
+        delete_clean_disks(config, server.id)
 
 
 def _interrupted_suffix(paths: CellPaths, files: Sequence[Path]) -> str:

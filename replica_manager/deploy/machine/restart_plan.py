@@ -9,6 +9,7 @@ from replica_manager.config.paths import CellPaths, MemberKind, upgrade_record
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.status import Status
+from replica_manager.server.domains.clean_disk_removal import delete_clean_disks
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.storage.clean_stop import FORMER_CELL, LOG, LogMarks, aside_path
 from replica_manager.system.durable_files import remove_mark, replace_file
@@ -101,6 +102,7 @@ def set_absent_aside(config: Config, restart: Restart, report: Callable[[str], N
     They must never start a second cell. They may contain writes that the cell lacks, so only an operator deletes them.
     """
     for server in restart.without:
+        delete_clean_disks(config, server)
         try:
             _set_log_aside(config, "server", server)
             for disk, _ in DomainStorage(config, server).disks():

@@ -141,12 +141,13 @@ class DomainStorage:
 
     def delete_old_consoles(self, present: Container[DomainId]) -> None:
         """Delete the consoles and libvirt's logs of former domains, except those of the last `RETIRED_KEPT`."""
-        found = self.console_directory.glob(f"s{self._server_id}.g[0-9]*.console")
+        first = int(self._config.cell.mode == "spare")  # There, generation 0 is the updater, whose console stays.
+        found = self.console_directory.glob(f"s{self._server_id}.g[{first}-9]*.console")
         consoles = {domain: console for console, domain in _of_domains(found)}
         ended = sorted((domain for domain in consoles if domain not in present), key=generation_of)
         for domain in ended[:-RETIRED_KEPT]:
             consoles[domain].unlink(missing_ok=True)
-        for log in CellPaths.of(self._config).hypervisor_root(self._server_id).glob("log/*/s*.g*.log"):
+        for log in CellPaths.of(self._config).hypervisor_root(self._server_id).glob(f"log/*/s*.g[{first}-9]*.log"):
             if log.stem not in present and log.stem not in ended[-RETIRED_KEPT:]:
                 log.unlink(missing_ok=True)
 

@@ -27,6 +27,7 @@ from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import health_report, member_report, member_status
+from replica_manager.server.domains.clean_disk_removal import delete_clean_disks
 from replica_manager.server.domains.disks import DomainStorage, make_directories
 from replica_manager.server.domains.local_domains import wrapper_connector
 from replica_manager.server.own_name import listening_address
@@ -97,6 +98,7 @@ class StandbyServer:
     async def _open_journal(self, imported: ImportedState | None, stack: contextlib.AsyncExitStack) -> None:
         config = self._config
         self._storage.claim()
+        await asyncio.to_thread(delete_clean_disks, config, self._id)  # from its time as a primary
         keep_agreed_settings(self._directory, config, is_new=imported is not None)
         first = None if imported is None else await self._open_import(imported, stack)
         self._journal = Journal(self._paths.standby_notes(self._id), config.backup.archive_bytes_max, first)

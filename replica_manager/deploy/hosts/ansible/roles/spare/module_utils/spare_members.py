@@ -24,11 +24,23 @@ def state_of(member: Any) -> list[Path]:
     return found + [path for path in disks if re.fullmatch(rf"{own.name}\.g\d+(\.qcow2)?", path.name)]
 
 
+def delete_clean_disks(member: Any) -> None:
+    """Delete what only takes space in a former state. The notes that name the disks go first."""
+    own = Path(member["state"])
+    stored = [path for directory in member["storage"] for path in entries(Path(directory))]
+    disks = [path for path in stored if path.name.startswith(f"{own.name}.clean-")]
+    if run("rm", "-rf", "--one-file-system", str(own / "clean-disks")).returncode == 0 and disks:
+        os.sync()
+        run("rm", "-rf", "--one-file-system", *map(str, disks))
+
+
 def prepare(layout: Any, names: list[str]) -> dict[str, Any]:
     """Set former state aside, and mark the start of a bootstrap. `names` are the images to boot."""
     members = layout["members"].values()
     if any(unit_state(member["unit"])["ActiveState"] not in ("inactive", "failed") for member in members):
         raise Failure("a member was started during the deployment", "check who else is deploying this cell")
+    for member in members:
+        delete_clean_disks(member)
     former = [path for member in members for path in state_of(member)]
     suffix = time.strftime(".former-cell-%Y%m%dT%H%M%S000000", time.gmtime())
     for path in former:
