@@ -122,7 +122,7 @@ def retire(config: Config, domain: str, reason: str, confirm: Confirm, _report: 
     plan = [
         f"destroy {domain}, unless too few domains would be left to answer",
         "delete its disk as soon as enough other domains hold the state",
-        "boot a new domain and load the agreed state into it",
+        "start a new domain with the agreed state",
         "risk an outage if another fault occurs before that",
     ]
     return order(config, Control.retire(domain=domain, reason=reason)) if confirm(plan) else None

@@ -231,7 +231,7 @@ def replace_command(kind: str) -> click.Command:
 
 
 @click.command()
-@click.option("--resilient", is_flag=True, help="Also compare the state of active replicas.")
+@click.option("--resilient", is_flag=True, help="Also compare the state of active replicas, and rebuild clean disks.")
 @click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: as long as there is progress]")
 @click.option("--hosts", "of_hosts", is_flag=True, help="Reinstall each server's host with `host_command` instead.")
 @click.option("--server", "servers", type=int, multiple=True, help="With --hosts: only this server. May be repeated.")

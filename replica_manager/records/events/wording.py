@@ -33,6 +33,7 @@ _STEPS = {
     "is booted": "has booted",
     "waits for agreed state": "is waiting for the vote on a snapshot",
     "takes its state": "is loading the agreed state",
+    "starts on a copy of a clean disk": "is starting on a copy of a clean disk",
     "applies missed updates": "is applying the updates that it has missed",
     "waits for its turn": "is waiting for its turn",
 }

@@ -47,6 +47,7 @@ _CONSEQUENCES = frozenset((
     "vote_diverged", "vote_stalled", "stall_began", "stall_ended", "round_opened", "offer_ordered", "sleeper_alerted",
     "sleeper_awake", "caught_up", "stalled_voted", "role_planned", "role_changed", "state_changed", "degraded",
     "repair_began", "repair_ordered", "repair_state_agreed", "repaired", "domain_booted", "domain_ready",
+    "domain_cloned",
 ))  # fmt: skip
 """The events that any masked fault causes. Those that mean it was not masked, such as `not_serving`, are not listed."""
 IDLE_S = 0.25
