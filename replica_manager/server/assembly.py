@@ -230,7 +230,8 @@ class ServerAssembly:
         self._make_domains()
         part_bytes_max = self._config.limits.state_part_bytes_max
         source = StateSource(self._config.cell.name, part_bytes_max, self.domains.service, self._clock.wall_us)
-        self.server.attach(self.driver, self._channel, self.domains, parts, self._provisioner.boot, source)
+        boot, on_disk_work = self._provisioner.boot, self._clean_disks.carry_out
+        self.server.attach(self.driver, self._channel, self.domains, parts, boot, source, on_disk_work)
         # The following steps are never cancelled, so they never leave a port half open. A server whose log says that it
         # has left starts to rejoin while it is still opening its ports, and the next run would find them taken.
         await open_endpoints(
@@ -521,7 +522,6 @@ class ServerAssembly:
         )
         host = DiskHost(self.domains, self._specs, updater, self._write_history, self.server.touch)
         self._clean_disks = clean_disks = CleanDiskShell(config, self.server.core, host)
-        self.server.on_disk_work = clean_disks.carry_out
         self._provisioner: Provisioner = Provisioner(
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log, clean_disks.copy
         )

@@ -136,8 +136,6 @@ class ReplicaServer:
             events.record, self.halt_roll_out, losses_file=losses_file, on_starting=core.on_domain_starting
         )
         self._is_halted = False
-        self.on_disk_work: Callable[[CoreOutput], None] = lambda _output: None
-        """Carries out what concerns the clean disks."""
         self.last_refresh: Refresh | None = None
         self.refresh_count = 0
 
@@ -149,8 +147,10 @@ class ReplicaServer:
         spool: PartSpool,
         boot: BootDomain,
         source: StateSource,
+        on_disk_work: Callable[[CoreOutput], None],
     ) -> None:
-        """Connect the parts that call back into this server."""
+        """Connect the parts that call back into this server. `on_disk_work` serves the clean disks."""
+        self._on_disk_work = on_disk_work
         self.driver, self.channel, self.domains = driver, channel, domains
         self.agreement = AgreementEvents(
             self.core,
@@ -353,7 +353,7 @@ class ReplicaServer:
             self._checkpoints.finish(point, self.recorder)
         self._repairs.carry_out(output)
         self.exports.take(output.export)
-        self.on_disk_work(output)
+        self._on_disk_work(output)
         self._move(output)
         for resolved in output.resolved:
             self._finish_resolution(resolved)

@@ -103,7 +103,7 @@ class Booting:
         cell: CellState,
         feeds: dict[DomainId, Feed],
         need: FreshNeed,
-        choose_disk: Callable[[], CleanDisk | None] = lambda: None,
+        choose_disk: Callable[[], CleanDisk | None],
     ) -> None:
         """Each fresh domain is added to `feeds`; the current one is stored in `need.fresh`."""
         self._choose_disk = choose_disk

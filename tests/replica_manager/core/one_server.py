@@ -90,7 +90,9 @@ class OneServer:
             flush=server.flush,
             handler=DriverHandler(server.on_deliveries, server.on_agreement_events, lambda _: None, on_written=None),
         )
-        server.attach(self.driver, self.channel, _no_domains(server), MemorySpool(), _boot_nothing, NOWHERE)
+        server.attach(
+            self.driver, self.channel, _no_domains(server), MemorySpool(), _boot_nothing, NOWHERE, lambda _: None
+        )
 
     def kinds(self) -> list[str]:
         return [event.kind for event in self.events.since(0, 100)]

@@ -156,7 +156,7 @@ def test_a_server_that_continues_from_a_snapshot_has_the_same_effects_as_the_oth
 
 DERIVED = {"f_prime", "threshold", "chain", "clients", "assembled"}
 """Recomputed from others or by each entry, or covered by tests of their own."""
-SINCE_VERSION_3 = {"revival", "settlement", "partials", "absences"}
+SINCE_VERSION_3 = {"revival", "settlement", "partials", "absences", "origins"}
 """Tested in a best-effort cell, which begins at that version."""
 
 
@@ -175,7 +175,7 @@ def attributes(owner: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ..
 def test_every_attribute_of_the_state_is_in_a_snapshot(path: tuple[str, ...]) -> None:
     """S6: an attribute added later and forgotten in `encode` is found here: it is set to something else, and must
     change the bytes (what follows from others is recomputed), and come out of `decode`."""
-    determinism = "best-effort" if path[0] in SINCE_VERSION_3 else "strict"
+    determinism = "best-effort" if SINCE_VERSION_3.intersection(path) else "strict"
     state, plain = CellState(1, 10, determinism=determinism), CellState(1, 10, determinism=determinism)
     *parents, name = path
     owner = functools.reduce(getattr, parents, cast(Any, state))

@@ -46,7 +46,7 @@ class Bench:
             feed.on_linked(1, 0)
         settings = RepairSettings(is_immediate, TIMEOUT_MS, FEED, settle_ms=SETTLE_MS, extra_active=extra_active)
         self.need = FreshNeed(server, settings, self.cell, self.feeds, self.buffer)
-        self.booting = Booting(server, settings, self.cell, self.feeds, self.need)
+        self.booting = Booting(server, settings, self.cell, self.feeds, self.need, lambda: None)
         self.repair = Repair(server, settings, self.cell, self.feeds, self.buffer, self.need, self.booting)
         self.output = CoreOutput()
         self.now_ms = NOW_MS
