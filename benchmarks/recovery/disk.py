@@ -39,6 +39,7 @@ from benchmarks.sql.cell import first_process
 from benchmarks.stores.cells import STORES, Place, Store
 from replica_manager.config.schema import BackupSection, UpdatesSection
 from replica_manager.deploy.machine.cell import ignore, wait_until
+from replica_manager.server.clean_disks.files import CleanDiskFiles
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.settings import SYNC_MS
 from replica_manager.state.backups.writing import take_backup
@@ -74,9 +75,14 @@ class Kind(NamedTuple):
     """`{piece}` is the number of a piece, `{first}` and `{last}` are those of its rows, and `{salt}` is new."""
 
     @property
+    def clean(self) -> int:
+        """The factor of two clean disks with their updates, and of a rebuild."""
+        return 3 * self.fresh + 2
+
+    @property
     def host(self) -> int:
         """The factor of a whole host."""
-        return DOMAINS * self.peak + self.fresh + SNAPSHOTS
+        return DOMAINS * self.peak + self.fresh + SNAPSHOTS + self.clean
 
 
 _ROWS: Final = 256
@@ -113,11 +119,12 @@ class Peaks:
     def __init__(self, cell: MeasuredCell, kind: Kind, backups: Path) -> None:
         """The cell must be empty."""
         self._storage, self._manager = DomainStorage(cell.config, 0), cell.manager_pid(0)
+        self._clean_files = CleanDiskFiles(cell.config, 0)
         self._live, self._backups = re.compile(kind.live), backups
         self.snapshot_bytes = self.loaded_bytes = 0
         """The size of a backup, and that of the live files of a fresh domain."""
         self.by_part: Counter[str] = Counter()
-        """By domain, and for `spool`, `backup` and `host`. Of any one domain: `live`, `recent` and `logs`."""
+        """By domain, and for `spool`, `clean`, `backup` and `host`. Of any one domain: `live`, `recent` and `logs`."""
         self.has_seen_compaction = False
         self._empty_live_bytes = self.empty_bytes = 0
         self.sample()
@@ -144,7 +151,12 @@ class Peaks:
             if "journal.next" in sizes and sizes.get("journal", 0) > self.snapshot_bytes > 0:
                 self.has_seen_compaction = True
                 parts[domain] += max(0, self.snapshot_bytes - sizes["journal.next"])  # Its full size is soon over.
-        parts["spool"] = sum(size for _, size in unnamed[""])
+        for path, size in unnamed[""]:
+            parts["clean" if path.startswith(str(self._clean_files.directory)) else "spool"] += size
+        for path in self._clean_files.unused(()):
+            files = list(named_files(path))
+            is_disk = path.parent in self._clean_files.storage
+            parts["clean"] += self._data_bytes(files) if is_disk else sum(size for _, size in files)
         instances = [path for path in scratch.PARENT.glob("spare-instance-*") if scratch.locks_around(path)]
         parts["backup"] = sum(self._data_bytes(list(named_files(path))) for path in instances)
         parts["backup"] += sum(size for _, size in named_files(self._backups))
@@ -216,10 +228,10 @@ def _disturb(store: Store, kind: Kind, pieces: int, backups: Path, peaks: Peaks,
 def _compare(kind: Kind, peaks: Peaks, at_rest: dict[str, int], size_mib: int) -> dict[str, Any]:
     data_bytes = max(peaks.snapshot_bytes, peaks.loaded_bytes)
     found = {"domain": max(peaks.of_domains().values()), **at_rest}
-    found |= {part: peaks.by_part[part] for part in ("backup", "host")}
-    found["host, if all peaks coincide"] = DOMAINS * found["domain"] + sum(at_rest.values())
+    found |= {part: peaks.by_part[part] for part in ("clean", "backup", "host")}
+    found["host, if all peaks coincide"] = DOMAINS * found["domain"] + found["clean"] + sum(at_rest.values())
     terms = {"domain": kind.peak, "fresh": kind.fresh, "snapshots": SNAPSHOTS, "backup": kind.fresh + 1}
-    terms["host"] = kind.host
+    terms |= {"clean": kind.clean, "host": kind.host}
     # A journal is compacted at a sync, so it also has the updates since the one before, with old and new rows.
     written_bytes_per_s = size_mib * MIB / PASS_S
     batch_bytes = 2 * written_bytes_per_s * SYNC_MS / 1000
