@@ -174,7 +174,8 @@ def _renewal_step(core: ManagerCore, current: Recovery, renewal: Renewal) -> str
         done, total = filling.progress
         return f"takes its state, {done} of {total} parts"
     if renewal.fresh:
-        return "waits for agreed state" if current.point else "is booted"
+        is_clone = renewal.fresh in core.cell.table.origins
+        return "waits for agreed state" if current.point and not is_clone else "is booted"
     return "boots" if current.turn == renewal.server else "waits to boot"
 
 
