@@ -49,6 +49,8 @@ class Users:
     """What must not happen: the service refused a token."""
     may_be_skipped: bool = False
     """Whether domains end in this round, so that the cell may skip a request that it has not acknowledged."""
+    void: list[Token] | None = None
+    """With best-effort determinism: the open requests that the restart has made void. No state may have them."""
     _is_over: bool = False
 
     @contextmanager
@@ -170,6 +172,8 @@ def repeat_open(addresses: Sequence[Address], users: Users, limit_s: float) -> d
             said[outcome.name] = said.get(outcome.name, 0) + 1
             if outcome in EXECUTED:
                 users.ledger.acknowledged(request.token.stored)
+            elif outcome is Outcome.VOID and users.void is not None:
+                users.void.append(request.token)
             elif not (outcome is Outcome.SKIPPED and users.may_be_skipped):
                 users.failures.append(f"{request.token} repeated: {outcome.name} {reply[:40]!r}")
         for connection in connections:

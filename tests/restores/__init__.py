@@ -33,5 +33,6 @@ R5  Every command ends.
 
     python -m tests.restores --seeds 10000   # new simulated seeds
     python -m tests.restores --minutes 30    # new seeds on real cells
+    python -m tests.restores --minutes 30 --mode spare --clean-disks
     python -m tests.restores --seed N        # one seed on real cells
 """

@@ -5,6 +5,7 @@ import itertools
 import secrets
 import time
 from collections import Counter
+from functools import partial
 
 from tests.restores.checker import MODES, check
 
@@ -17,7 +18,9 @@ def main() -> None:
     length.add_argument("--seeds", type=int, default=0, help="simulate so many seeds instead")
     parser.add_argument("--mode", choices=MODES, default="", help="instead of the mode that a seed draws")
     parser.add_argument("--steps", default="", help="instead of the steps that it draws: 'a: cell up; a: write'")
-    options, run, counts = parser.parse_args(), check, Counter[str]()
+    parser.add_argument("--clean-disks", action="store_true", help="real cells have them, and recover after writes")
+    options, counts = parser.parse_args(), Counter[str]()
+    run = partial(check, has_clean_disks=options.clean_disks)
     if options.seeds:
         from tests.restores.simulated.run import simulate as run  # Earlier releases lack what this imports.
     end_s = time.monotonic() + 60 * options.minutes

@@ -128,3 +128,11 @@ LONE_MISHAPS = {
 }
 """For a single cell, real or staged."""
 NEED_DOMAINS = {"rolled", "pruned", "skipped", "skipped_by_force"}
+
+REPLACED_HISTORIES = {
+    "replaced": (2, f"{_BEGIN}; a: restore FILE --fresh; a: write; a: deploy --fresh; a: write; {_PUT_BACK}"),
+    "skipped": (2, f"{_BEGIN}; a: crash; a: poison; a: deploy +given_up; a: resolve LAST --skip; a: cure; a: write"),
+    "promoted": (0, f"{_PAIR}; a: standby promote OTHER; b: write; b: write"),
+    "files_back": (0, "a: cell up; a: write; a: copy_files; a: cell up; a: write; a: put_back; a: cell up; a: write"),
+}
+"""For real cells with clean disks, each with a seed that draws its determinism."""

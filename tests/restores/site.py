@@ -40,6 +40,11 @@ class Site(LiveCell):
         self.environment["XDG_STATE_HOME"] = str(directory.parent / "home")
         self.premises = Premises(self)
 
+    def use_clean_disks(self) -> None:
+        """Let even the smallest state have them. Call this before the first start."""
+        keys = "[recovery]\nclean_disk_bytes_min = 1\nclean_disk_updates_max = 2\n"
+        LocalCell.__init__(self, write_config(self.file, self.file.read_text().replace("[recovery]\n", keys)))
+
     def cut_power(self) -> None:
         """A supervisor must not see the members end."""
         for process in self.processes():

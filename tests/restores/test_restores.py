@@ -7,7 +7,7 @@ import pytest
 
 from replica_manager.state.backups import restic
 from tests.restores.checker import MODES, check
-from tests.restores.mishaps import LONE_MISHAPS, MISHAPS
+from tests.restores.mishaps import LONE_MISHAPS, MISHAPS, REPLACED_HISTORIES
 from tests.restores.repository import STEPS
 from tests.tiers import release, sample
 
@@ -73,6 +73,13 @@ def test_an_upgrade_refuses_the_cell_of_a_killed_restore() -> None:
     steps = ["a: deploy", "a: write", "a: state export FILE --overwrite --no-load", "a: write"]
     counts = check(0, "spare", [*steps, "a: restore FILE --fresh @18", "a: service upgrade", "a: deploy", "a: write"])
     assert (counts["restore: interrupted"], counts["service upgrade: refused"], counts["deploy: done"]) == (1, 1, 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", REPLACED_HISTORIES)
+def test_no_clone_has_the_state_of_another_history(name: str) -> None:
+    seed, steps = REPLACED_HISTORIES[name]
+    assert check(seed, "spare", steps.split("; "), has_clean_disks=True)["clones"]
 
 
 @pytest.mark.long

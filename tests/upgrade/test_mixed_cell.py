@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get
+from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.config.paths import MemberKind
 from replica_manager.deploy.machine.member_process import member_command, start_member
@@ -156,6 +156,33 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     assert (releases(cell), interpreters(cell)) == ({release().removesuffix(".dev0")}, {Path(sys.executable).resolve()})
     assert cell.spare_status()["state"] == "serving"
     assert cell.events("internal_error", "program_too_old", "link_shut_out", "peer_refused") == []
+
+
+def test_an_upgraded_cell_gets_clean_disks_while_it_serves_and_recovers_from_them(
+    make_cell: MakeCell, former: dict[int, Program]
+) -> None:
+    """The cell file has the default threshold, and the domains and updaters still run the previous release."""
+    previous = former[FLOOR_VERSION]
+    cell = started(make_cell, previous, crash_ms=10_000)
+    large = {b"large %d" % number: os.urandom(1 << 18) for number in range(68)}
+    cell.send(*(encode_set(key, value) for key, value in large.items()))
+
+    with ExitStack() as stack:
+        clients = [stack.enter_context(appending(cell, *one)) for one in (("old", previous), ("new", CURRENT))]
+        cell.ok("deploy", "--yes")
+        cell.wait("the newest version", lambda: versions(cell) == ALL_NEWEST)
+        cell.ok("checkpoint")
+        cell.wait("the clean disks", lambda: len(cell.events("clean_disk_built")) == 4)
+        before = cell.newest_events()
+        for _ in range(2):  # The second recovery makes the first clones active.
+            cell.ok("recover")
+            for wait_for_more in clients:
+                wait_for_more()
+            cell.ok("checkpoint")
+
+    kinds = ["domain_cloned", "filling_began", "clean_disk_discarded", "domain_suspected"]
+    assert [event["kind"] for event in cell.events_since(before, kinds)] == ["domain_cloned"] * 4
+    assert cell.send(*map(encode_get, large)) == [OK + encode_field(value) for value in large.values()]
 
 
 def test_a_serving_pbft_cell_is_downgraded_member_by_member(make_cell: MakeCell, former: dict[int, Program]) -> None:
