@@ -109,6 +109,11 @@ class DomainTable:
         oldest = {self.source_of(domain): domain for domain in sorted(votes, key=generation_of, reverse=True)}
         return {domain: vote for domain, vote in votes.items() if domain in oldest.values()}
 
+    def claims(self, cursors: Iterable[tuple[DomainId, int]]) -> list[int]:
+        """Return these cursors in descending order. Twins make one claim, which is their highest (D7)."""
+        highest = {self.source_of(domain): cursor for domain, cursor in sorted(cursors, key=lambda one: one[1])}
+        return sorted(highest.values(), reverse=True)
+
     def may_begin(self, domains: Iterable[str]) -> bool:
         """Whether these can be the fresh domains of a repair: distinct, on one server, and each starting or unused."""
         names = [DomainId(name) for name in domains]

@@ -277,10 +277,13 @@ class CleanDisks:
             self.stock.note_fault(domain)
 
     def on_resolved(self, effect: RequestResolved) -> None:
-        """A request that is skipped after a restart or a departure may have been stable here before (D10)."""
+        """A request that is skipped after a restart or a departure may have been stable here before (D10).
+
+        Its effect may also be in a later snapshot. Only a disk from after the skip, which a replayed log meets, stays.
+        """
         is_skipped = effect.action == "skip" and not effect.objection
         is_doubtful = effect.sequence <= self._cell.revival.doubtful_through
-        if is_skipped and is_doubtful and any(disk.point <= effect.sequence for disk in self.disks):
+        if is_skipped and is_doubtful and any(disk.point < self._cell.sequence for disk in self.disks):
             self._distrust(f"request {effect.sequence} was skipped, and its update may have been kept")
 
     def on_joined(self, *, has_resumed: bool) -> None:

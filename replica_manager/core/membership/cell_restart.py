@@ -292,7 +292,7 @@ class CellRestart:
         stable. A single claim may be false, and acting on it could crash the domains with the last correct state.
         Otherwise the request stays quarantined until it is resolved, because no domain will vote on it.
         """
-        claims = sorted((cursor - 1 for _, cursor in effect.cursors), reverse=True)
+        claims = [cursor - 1 for cursor in self._cell.table.claims(effect.cursors)]
         # A stored log of protocol version 1 may have cursors beyond its end, so limit them here.
         survived = min(self._cell.sequence, max([effect.settled_through, *claims]))
         # Believe what is known to be durable, or what more than `f'` domains claim, since one of them is correct.

@@ -15,7 +15,7 @@ from replica_manager.core.clean_disks.records import CleanDisk
 from replica_manager.server.domains.disks import DomainStorage, delete_disks, disk_name
 from replica_manager.server.storage.archive_files import reserve_of
 from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.durable_files import replace_file
+from replica_manager.system.durable_files import replace_file, sync_directory
 
 DIRECTORY, _NOTES = "clean-disks", "notes.json"
 
@@ -80,6 +80,12 @@ class CleanDiskFiles:
         self.directory.mkdir(mode=0o700, exist_ok=True)
         replace_file(self.directory / _NOTES, msgspec.json.encode(_Notes(history, noted)))
 
+    def forget(self) -> None:
+        """Delete the notes durably. This needs no space. Raises `OSError`."""
+        with contextlib.suppress(FileNotFoundError):
+            (self.directory / _NOTES).unlink()
+            sync_directory(self.directory)
+
     def unused(self, kept: Collection[Path]) -> list[Path]:
         """Return the disks and the directories of updates that are not `kept`."""
         found: list[Path] = []
@@ -117,7 +123,9 @@ async def make_durable(disk: Path) -> None:
 
 
 async def _run(*command: str) -> None:
-    process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
+    """Run a program that ends with this process. The next process may use the target's name for another copy."""
+    launcher = ("setpriv", "--pdeathsig", "KILL", "--")
+    process = await asyncio.create_subprocess_exec(*launcher, *command, stderr=asyncio.subprocess.PIPE)
     try:
         _, errors = await process.communicate()
     finally:

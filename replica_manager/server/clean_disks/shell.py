@@ -73,9 +73,10 @@ class CleanDiskShell:
         A joining server has no such log, and passes None. The core then decides when the server has joined.
         """
         noted, self._saved = self._files.load()
+        self._written_history = history or ""
         if self._saved:
             self._disks.restore(self._saved)
-            if is_doubtful or history not in (None, noted):
+            if is_doubtful or not noted or history not in (None, noted):
                 self._disks.stock.discard_all("this server's log or disks may be from another history")
             else:
                 self._keep_updates(noted)
@@ -95,6 +96,7 @@ class CleanDiskShell:
 
     def carry_out(self, output: CoreOutput) -> None:
         """Begin the work that `output` lists."""
+        self._vouch()
         spawn = self._host.domains.spawn
         for job in output.clean_disks:
             if not isinstance(job, KeepUpdates):
@@ -128,7 +130,6 @@ class CleanDiskShell:
 
     async def _follow(self) -> None:
         """Make the notes and the kept updates follow the core."""
-        self._vouch()
         needed_from, updates = self._disks.needed_from, self.updates
         if not self._disks.is_rebuilding:
             self._snapshot = None
@@ -153,20 +154,34 @@ class CleanDiskShell:
     async def _save(self) -> None:
         async with self._saving:
             disks, history = self._disks.disks, "" if self.updates is None else self.updates.directory.name
-            if disks != self._saved:
+            if disks == self._saved:
+                return
+            try:
                 await asyncio.to_thread(self._files.save, history, disks)
-                self._saved = disks
+            except OSError:  # Without notes, no outdated disk is trusted, and its space can be freed.
+                await asyncio.to_thread(self._files.forget)
+                self._saved = []
+                raise
+            self._saved = disks
 
     def _vouch(self) -> None:
-        """Once this server serves, tie the clean disks to its agreement log."""
-        history = self.updates.directory.name if self.updates is not None and self._disks.disks else ""
-        if history not in ("", self._written_history) and self._core.member_state is MemberState.SERVING:
+        """Once this server serves, tie the clean disks to its agreement log.
+
+        The tie ends with the last disk, because the log may lose the entry that has discarded it before the notes know.
+        """
+        history = self.updates.directory.name if self.updates is not None and self._disks.stock.disks else ""
+        if history != self._written_history and self._core.member_state is MemberState.SERVING:
             self._host.write_history(history)
             self._written_history = history
 
     async def _sweep(self) -> None:
-        """Delete what the core no longer lists. The list is made in the event loop, so no job begins meanwhile."""
-        kept = {*map(self._files.path_of, self._disks.in_use), *([self.updates.directory] if self.updates else ())}
+        """Delete what neither the core nor the notes list. After a crash, the notes must not name half a disk (D9).
+
+        The list is made in the event loop, so no job begins meanwhile.
+        """
+        async with self._saving:  # A save in progress may list a disk that the core has just discarded.
+            disks = [*self._disks.in_use, *self._saved]
+        kept = {*map(self._files.path_of, disks), *([self.updates.directory] if self.updates else ())}
         if kept != self._swept:
             self._swept = kept
             await asyncio.to_thread(delete_disks, self._files.unused(kept))

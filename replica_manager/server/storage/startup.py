@@ -15,6 +15,7 @@ from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, O
 from replica_manager.server.storage.member_log import (
     keep_agreed_settings,
     open_member_log,
+    put_history,
     read_import,
     require_readable,
 )
@@ -165,6 +166,8 @@ class ServerLog:
 
         Call this after every check that may refuse the start, so that a refusal leaves the markers unchanged.
         """
+        if self.has_loss:  # The next start would not know that positions may belong to other entries (D10).
+            self.storage.write([put_history("")])
         self.marks.begin()
         has_machines = self._config.hypervisor.driver == "libvirt"  # see `disk_cache_of`
         self.marks.begin_disks(are_syncs_ignored=has_machines and self._config.cell.durability == "none")

@@ -9,6 +9,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, REBUILD
 from replica_manager.core.cell.transitions.clones import apply_cloned
+from replica_manager.core.cell.transitions.faults import conclude_skips
 from replica_manager.core.cell.transitions.state_points import apply_point, apply_ready
 from replica_manager.core.clean_disks.records import CleanDisk, CleanDiskSettings, Update
 from replica_manager.core.clean_disks.upkeep import CleanDisks
@@ -19,6 +20,7 @@ from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.repair import Booting
 from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.settings import RepairSettings
+from replica_manager.protocol.reasons import TOO_FEW_LEFT
 from replica_manager.protocol.roles import Role
 
 DAY_MS = 86_400_000
@@ -91,6 +93,28 @@ def test_twins_are_one_voter_and_one_donor() -> None:
     assert cell.counted(votes) == {"s0.g3": b"x", "s1.g1": b"y"}
 
 
+def test_twins_make_one_claim_in_a_restart() -> None:
+    table = Server().cell.table
+    table.origins["s0.g1"] = table.origins["s0.g2"] = FIRST.origin
+    assert table.claims([("s0.g1", 9), ("s0.g2", 8), ("s1.g1", 5), ("s1.g2", 5)]) == [9, 5, 5]
+
+
+def test_a_skip_is_refused_if_it_would_leave_only_twins() -> None:
+    cell = Server().cell
+    cell.table.origins["s0.g1"] = cell.table.origins["s0.g2"] = FIRST.origin
+    cell.poison.begin_skipping(7, token=3)
+    cell.poison.consent(0, 7, is_open=True, has_fresh_domain=True)
+    cell.poison.consent(1, 7, is_open=True, has_fresh_domain=False, executed=["s1.g1", "s1.g2"])
+    assert conclude_skips(cell, 9) == (RequestResolved(7, "skip", 3, TOO_FEW_LEFT),)
+
+
+def test_a_replayed_skip_discards_no_later_disk() -> None:
+    server = Server(FIRST, SECOND)
+    server.cell.sequence, server.cell.revival.doubtful_through = 4, 3
+    server.disks.on_resolved(RequestResolved(2, "skip", 1, ""))
+    assert server.disks.disks == [FIRST, SECOND]
+
+
 def test_a_clone_from_before_a_restart_or_for_a_resilient_recovery_is_refused() -> None:
     cell = Server().cell
     cell.restarted_at = 5
@@ -124,6 +148,7 @@ def test_an_interrupted_update_is_finished_before_the_disk_is_copied() -> None:
         (lambda disks: disks.on_joined(has_resumed=False), []),
         (lambda disks: disks.on_resolved(RequestResolved(9, "skip", 1, "")), [FIRST, SECOND]),
         (lambda disks: disks.on_resolved(RequestResolved(8, "skip", 1, "")), []),
+        (lambda disks: disks.on_resolved(RequestResolved(4, "skip", 1, "")), []),
         (lambda disks: disks.on_recovery_began(RecoveryBegan(1, LIGHTWEIGHT, 1)), [FIRST, SECOND]),
         (lambda disks: disks.on_recovery_began(RecoveryBegan(1, RESILIENT, 1)), []),
         (lambda disks: disks.on_suspected("s0.g1", "damaged: disk: a page"), [SECOND]),
@@ -134,7 +159,7 @@ def test_an_interrupted_update_is_finished_before_the_disk_is_copied() -> None:
 )
 def test_what_discards_a_disk(happening, left: list[CleanDisk]) -> None:
     server = Server(FIRST, SECOND)
-    server.cell.revival.doubtful_through = 8
+    server.cell.sequence, server.cell.revival.doubtful_through = 10, 8
     server.cell.table.origins["s0.g1"] = server.cell.table.origins["s1.g1"] = FIRST.origin
     happening(server.disks)
     assert server.disks.disks == left

@@ -211,7 +211,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
 
     def can_go_on(executed: Container[str]) -> bool:
         present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
-        left = [record for record in present if record.domain not in executed]
+        left = {cell.table.source_of(record.domain) for record in present if record.domain not in executed}
         return cell.version < FIRST_VERSION_OF_CONSENTS or len(left) >= cell.threshold
 
     for number, token, objection in cell.poison.decide_skips(cell.live_servers, can_go_on):

@@ -147,13 +147,14 @@ def _retire_ahead(cell: CellState, sequence: int, current: Restarting) -> list[E
     They may all be faulty, so their claim does not justify sending the request to the others. As long as they are
     present, however, it cannot be skipped either.
     """
-    cursors = sorted((cursor for _, cursor in current.cursors), reverse=True)
+    cursors = cell.table.claims(current.cursors)
     if not is_reviving(cell) or cell.mode.is_best_effort or len(cursors) <= cell.f_prime:
         return []
     vouched = cursors[cell.f_prime]
     ahead = [domain for domain, cursor in current.cursors if cursor > vouched]
     first = max(vouched, cell.revival.doubtful_through + 1, cell.stable_all + 1)
-    if len(cursors) - len(ahead) < cell.threshold or cell.poison.count_deaths(first, cursors[0] - 1) <= cell.f_prime:
+    left = {cell.table.source_of(domain) for domain, cursor in current.cursors if cursor <= vouched}
+    if len(left) < cell.threshold or cell.poison.count_deaths(first, cursors[0] - 1) <= cell.f_prime:
         return []
     for domain in ahead:
         current.note_gone(domain)

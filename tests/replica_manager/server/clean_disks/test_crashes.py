@@ -1,0 +1,107 @@
+"""Whenever a server crashes, its next process trusts no clean disk that is incomplete or from another history."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from replica_manager.config.schema import Config
+from replica_manager.core.clean_disks.records import CleanDisk, CleanDiskSettings
+from replica_manager.core.clean_disks.upkeep import CleanDisks
+from replica_manager.core.output import CoreOutput
+from replica_manager.protocol.large_values import MemoryBuffer
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.server.clean_disks.files import CleanDiskFiles
+from replica_manager.server.clean_disks.shell import CleanDiskShell
+from replica_manager.server.domains.disks import make_directories
+from replica_manager.server.lifecycle import StartOptions
+from replica_manager.server.storage.member_log import put_history, read_history
+from replica_manager.server.storage.startup import ServerLog
+from tests.replica_manager.deploy.machine.fake_members import Cell
+from tests.waiting import until
+
+DISK = CleanDisk(0, "", 5, 11, 11, 0, 1000)
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    config = Cell(tmp_path).config
+    make_directories(config, 0)
+    files = CleanDiskFiles(config, 0)
+    files.save("history", [DISK])
+    files.path_of(DISK).mkdir()
+    return config
+
+
+def opened(config: Config, history: str = "history") -> tuple[CleanDiskShell, CleanDisks, Mock]:
+    disks, host = CleanDisks(0, CleanDiskSettings(100), Mock(), Mock(), Mock(fresh=None), Mock(), Mock()), Mock()
+    core = Mock(clean_disks=disks, stable=10, settings=Mock(server=0), member_state=MemberState.SERVING)
+    shell = CleanDiskShell(config, core, host)
+    shell.open(history, is_doubtful=False)
+    return shell, disks, host
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_disk_is_deleted_only_once_the_notes_no_longer_name_it(config: Config, is_full: bool, monkeypatch) -> None:
+    files, (shell, disks, _) = CleanDiskFiles(config, 0), opened(config)
+    if is_full:
+        monkeypatch.setattr(CleanDiskFiles, "save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+
+    async def scenario() -> None:
+        disks.stock.put(DISK._replace(point=9))
+        await shell._sweep()
+        assert files.path_of(DISK).exists()
+        await shell._follow()
+        await shell._sweep()
+        assert not files.path_of(DISK).exists()
+        assert [disk.point for disk in files.load()[1]] == ([] if is_full else [9])
+        await shell.close()
+
+    asyncio.run(scenario())
+
+
+def test_the_log_disowns_discarded_disks_at_once(config: Config) -> None:
+    shell, disks, host = opened(config)
+    shell.carry_out(CoreOutput())
+    disks.stock.discard_all("a skip")
+    shell.carry_out(CoreOutput())
+    host.write_history.assert_called_once_with("")
+
+
+def test_notes_without_a_history_match_no_log(config: Config) -> None:
+    CleanDiskFiles(config, 0).save("", [DISK])
+    assert not opened(config, "")[1].disks
+
+
+def test_a_log_that_continues_with_a_loss_disowns_the_disks_before_it_counts_as_whole(config: Config) -> None:
+    async def start(options: StartOptions, *writes) -> str:
+        async with contextlib.AsyncExitStack() as stack:
+            log = ServerLog(config, 0, MemberState.RETURNING, options, stack, Mock(), Mock())
+            log.open(MemoryBuffer)
+            log.begin()
+            log.storage.write(list(writes))
+            return read_history(log.storage)
+
+    assert asyncio.run(start(StartOptions(), put_history("history"))) == "history"
+    assert asyncio.run(start(StartOptions())) == "history"
+    assert asyncio.run(start(StartOptions(frozenset({1}), is_loss_accepted=True))) == ""
+
+
+def test_a_copy_ends_with_its_server(tmp_path: Path) -> None:
+    """It would otherwise write into the disk of the next process's fresh domain, which may have the same name."""
+    (tmp_path / "cp").write_text("#!/bin/sh\necho copying\nexec cat\n")
+    (tmp_path / "cp").chmod(0o700)
+    code = "import asyncio; from replica_manager.server.clean_disks.files import clone; asyncio.run(clone('a', 'b'))"
+    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe, env=environment) as server:
+        assert server.stdout.readline() == b"copying\n"
+        server.kill()
+        os.set_blocking(server.stdout.fileno(), False)
+        until(lambda: server.stdout.read() == b"", "the end of the copy", 60)
