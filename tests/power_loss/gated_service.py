@@ -59,6 +59,9 @@ class Gated(KeyValueAdapter):
         if self._is_updater:
             self._maybe_stop("build")
 
+    def limit_results(self, bytes_max: int) -> None:
+        """The results are small."""
+
     def sync(self) -> int:
         return self.sync_before(self._cursor)
 
