@@ -362,9 +362,10 @@ class CleanDisks:
     def _is_calm(self) -> bool:
         """Whether enough replicas can serve while others send a snapshot, and nothing more urgent is being done."""
         cell = self._cell
-        sound = [record for record in distinct_copies(cell) if not record.suspicion]
-        is_complete = len(sound) == len(copies(cell)) >= len(cell.mode.first_roles) * cell.mode.server_count
-        is_whole = is_complete and (cell.has_all_roles or self._need.keeps_server)
+        is_sound = not any(record.suspicion for record in copies(cell))
+        # An extra active domain may be a twin for as long as it lives.
+        is_complete = len(distinct_copies(cell)) >= len(cell.mode.first_roles) * cell.mode.server_count
+        is_whole = is_sound and is_complete and (cell.has_all_roles or self._need.keeps_server)
         is_renewing = cell.recoveries.current is not None or cell.roll_outs.current is not None
         return is_whole and not is_renewing and cell.state_point is None and self._need.fresh is None
 

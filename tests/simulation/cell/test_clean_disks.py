@@ -22,6 +22,12 @@ def test_every_rule_holds_with_clean_disks(seed: int) -> None:
     run_options(seed, with_clean_disks(seed, draw_options(seed)))
 
 
+def test_disks_are_rebuilt_although_an_extra_active_domain_is_a_twin() -> None:
+    options = draw_options(4_000_000_311)
+    assert options.extra_active
+    run_options(4_000_000_311, options)
+
+
 def run_with_active_twins() -> Run:
     """Both clones of a damaged disk are active, beside a slow domain of the other server."""
     options = replace(quiet(1), is_upgraded=True, clean_disks=CleanDiskSettings(1), requests_per_client=0)
