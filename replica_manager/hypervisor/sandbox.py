@@ -80,7 +80,7 @@ def sandbox_command(
         DomainRefused: a path contains a character that cannot appear in mount options.
     """
     options = overlay_options(disk)
-    if options.count(",") != 2 or any(character in options.replace(",", "") for character in UNUSABLE_CHARACTERS):
+    if options.count(",") != 3 or any(character in options.replace(",", "") for character in UNUSABLE_CHARACTERS):
         raise DomainRefused(
             f"The path of {disk} or of its image contains a comma, colon, backslash or double quote, which an "
             "overlay mount does not allow; use another directory."

@@ -75,8 +75,11 @@ def base_of_container_disk(disk: Path) -> Path | None:
 
 
 def overlay_options(disk: Path) -> str:
-    """Return the overlay mount options for `disk`."""
-    return f"lowerdir={base_of_container_disk(disk)},upperdir={disk / UPPER},workdir={disk / WORK}"
+    """Return the overlay mount options for `disk`.
+
+    Some kernels keep an index by default. It names the inode of `upper`, so a copy of the disk could not be mounted.
+    """
+    return f"lowerdir={base_of_container_disk(disk)},upperdir={disk / UPPER},workdir={disk / WORK},index=off"
 
 
 def copy_instead(disk: Path, reason: str) -> Path:

@@ -31,7 +31,7 @@ def test_a_disk_names_its_base_and_looks_like_it(base: Path, tmp_path: Path) -> 
     create_container_disk(base, disk, reuse=False)
     assert base_of_container_disk(disk) == base
     assert (disk / "upper").stat().st_mode & 0o7777 == 0o751
-    assert overlay_options(disk) == f"lowerdir={base},upperdir={disk}/upper,workdir={disk}/work"
+    assert overlay_options(disk) == f"lowerdir={base},upperdir={disk}/upper,workdir={disk}/work,index=off"
     assert not list(disk.parent.glob("*.new"))
 
 
