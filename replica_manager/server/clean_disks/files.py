@@ -5,14 +5,16 @@ import contextlib
 import shutil
 import time
 from collections.abc import Collection, Iterable
+from hashlib import sha256
 from pathlib import Path
+from typing import Self
 
 import msgspec
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.clean_disks.records import CleanDisk
-from replica_manager.server.domains.disks import DomainStorage, delete_disks, disk_name
+from replica_manager.server.domains.disks import DomainStorage, bytes_of, delete_disks, disk_name
 from replica_manager.server.storage.archive_files import reserve_of
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file, sync_directory
@@ -40,6 +42,12 @@ class _Notes(msgspec.Struct, frozen=True):
     history: str
     """Names the directory with the updates. The agreement log of the same history has this name too (D10)."""
     disks: list[_Noted]
+    digest: str
+    """Of the other fields. A damaged number could keep a disk from ever being used, updated or rebuilt."""
+
+    @classmethod
+    def of(cls, history: str, disks: list[_Noted]) -> Self:
+        return cls(history, disks, sha256(msgspec.json.encode((history, disks))).hexdigest())
 
 
 class CleanDiskFiles:
@@ -60,10 +68,12 @@ class CleanDiskFiles:
         return self.storage[self.storage_index(disk)] / name
 
     def load(self) -> tuple[str, list[CleanDisk]]:
-        """Return what `save` has stored. Without readable notes, there are no disks."""
+        """Return what `save` has stored. Without intact notes, there are no disks."""
         try:
             notes = msgspec.json.decode((self.directory / _NOTES).read_bytes(), type=_Notes)
         except OSError, ValueError, msgspec.DecodeError:
+            return "", []
+        if notes != _Notes.of(notes.history, notes.disks):
             return "", []
         now_ms, now_s = monotonic_ms(), time.time()
         # A clock that was set back must not postpone a rebuild.
@@ -78,7 +88,7 @@ class CleanDiskFiles:
         start_s = time.time() - monotonic_ms() / 1000
         noted = [_Noted(*disk[:5], start_s + disk.rebuilt_ms / 1000, disk.cost_ms) for disk in disks]
         self.directory.mkdir(mode=0o700, exist_ok=True)
-        replace_file(self.directory / _NOTES, msgspec.json.encode(_Notes(history, noted)))
+        replace_file(self.directory / _NOTES, msgspec.json.encode(_Notes.of(history, noted)))
 
     def forget(self) -> None:
         """Delete the notes durably. This needs no space. Raises `OSError`."""
@@ -109,12 +119,18 @@ def require_room(directory: Path, byte_count: int) -> None:
 
 async def clone(source: Path, target: Path) -> None:
     """Copy a disk durably. With reflinks, the two share their blocks. Raises `CleanDiskError` and `OSError`."""
+    shortage = None
     try:
-        await _run("cp", "--archive", "--reflink=auto", "--no-target-directory", str(source), str(target))
+        await asyncio.to_thread(lambda: require_room(target.parent, bytes_of(source)))
+    except CleanDiskError as error:
+        shortage = error  # A full copy would take the space of the replicas and the log before it fails.
+    reflink = "--reflink=auto" if shortage is None else "--reflink=always"
+    try:
+        await _run("cp", "--archive", reflink, "--no-target-directory", str(source), str(target))
         await make_durable(target)
-    except CleanDiskError:
+    except CleanDiskError as error:
         await asyncio.to_thread(delete_disks, [target])
-        raise
+        raise shortage or error from None
 
 
 async def make_durable(disk: Path) -> None:

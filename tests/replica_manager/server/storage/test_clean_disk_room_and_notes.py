@@ -1,0 +1,57 @@
+"""The notes about clean disks, and the copies of these disks."""
+
+import asyncio
+import os
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.server.clean_disks.files import CleanDiskError, CleanDiskFiles, clone
+from tests.replica_manager.deploy.machine.fake_members import Cell
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    (tmp_path / "source").write_bytes(os.urandom(100_000))
+    return tmp_path / "source"
+
+
+def replace_cp(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+    (directory / "cp").write_text(f"#!/bin/sh\n{script}\n")
+    (directory / "cp").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
+
+
+def test_notes_with_any_changed_bit_name_no_other_disk(tmp_path: Path) -> None:
+    files = CleanDiskFiles(Cell(tmp_path).config, 0)
+    files.directory.mkdir(parents=True)
+    disk = CleanDisk(0, "image", 7, 20, 20, 0, 300)
+    files.save("history", [disk])
+
+    def load() -> list[tuple[str, CleanDisk]]:
+        history, disks = files.load()
+        return [(history, one._replace(rebuilt_ms=0)) for one in disks]
+
+    assert load() == [("history", disk)]
+    notes = files.directory / "notes.json"
+    intact = notes.read_bytes()
+    for index, byte in enumerate(intact):
+        notes.write_bytes(intact[:index] + bytes([byte ^ 1]) + intact[index + 1 :])
+        assert load() in ([], [("history", disk)])
+
+
+@pytest.mark.parametrize("has_reflinks", [False, True])
+def test_without_room_only_a_reflink_is_made(source: Path, monkeypatch: pytest.MonkeyPatch, has_reflinks: bool) -> None:
+    script = f'touch "$5"; [ "$2" = --reflink=always ] && exit {int(not has_reflinks)}; touch "$4.copied"'
+    replace_cp(source.parent, monkeypatch, script)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1_000_000, free=150_000))
+    target = source.with_name("target")
+    if has_reflinks:
+        asyncio.run(clone(source, target))
+    else:
+        with pytest.raises(CleanDiskError, match="MiB free"):
+            asyncio.run(clone(source, target))
+    assert (target.exists(), source.with_suffix(".copied").exists()) == (has_reflinks, False)
