@@ -138,7 +138,7 @@ class CleanDiskShell:
             if updates is not None and needed_from is not None:
                 await updates.archive.flush()
                 await updates.archive.note_copied(needed_from - 1)
-            if isinstance(job := self._disks.job, Build):
+            if (job := self._disks.job) is not None:
                 await asyncio.to_thread(require_room, self._files.path_of(job.disk).parent, 0)
         except (CleanDiskError, OSError) as error:
             self._host.updater.abort(str(error))
@@ -240,6 +240,7 @@ class CleanDiskShell:
     async def _update(self, disk: CleanDisk) -> None:
         updates = self._kept()
         await updates.require(disk.cursor, disk.limit)
+        await asyncio.to_thread(require_room, self._files.path_of(disk).parent, 0)
         await self._save()  # D9: after a crash, the next process knows that the disk is not closed.
         async with self._updater(disk, 2 * disk.cost_ms, is_new=False) as (feeding, cursor):
             await feeding.catch_up(disk, cursor, updates.archive, disk.limit, batch_bytes(self._config))
