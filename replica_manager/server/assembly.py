@@ -227,10 +227,10 @@ class ServerAssembly:
         # Verify the import before anything is written, so that a refused file leaves no partial cell behind.
         await self._open_import()
         self._make_agreement()
-        self._make_domains()
+        clean_disks = self._make_domains()
         part_bytes_max = self._config.limits.state_part_bytes_max
         source = StateSource(self._config.cell.name, part_bytes_max, self.domains.service, self._clock.wall_us)
-        boot, on_disk_work = self._provisioner.boot, self._clean_disks.carry_out
+        boot, on_disk_work = self._provisioner.boot, clean_disks.carry_out
         self.server.attach(self.driver, self._channel, self.domains, parts, boot, source, on_disk_work)
         # The following steps are never cancelled, so they never leave a port half open. A server whose log says that it
         # has left starts to rejoin while it is still opening its ports, and the next run would find them taken.
@@ -493,7 +493,7 @@ class ServerAssembly:
             await asyncio.sleep(IMPORT_LOOK_S)
         self.driver.write_application((put_disks_seen(may_be_empty=False),), lambda: None)
 
-    def _make_domains(self) -> None:
+    def _make_domains(self) -> CleanDiskShell:
         config = self._config
         boot_s = config.timeouts.boot_ms / 1000
         self._specs, storage = DomainSpecs(config, self._id), DomainStorage(config, self._id)
@@ -526,6 +526,7 @@ class ServerAssembly:
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log, clean_disks.copy
         )
         self._open_clean_disks(clean_disks)
+        return clean_disks
 
     def _open_clean_disks(self, clean_disks: CleanDiskShell) -> None:
         log = self._log

@@ -8,7 +8,7 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.misbehaviour import WrongReply
-from tests.simulation.cell.options import draw_options, quiet
+from tests.simulation.cell.options import draw_options, quiet, with_clean_disks
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run
 from tests.simulation.seeds import tiered
@@ -33,6 +33,11 @@ def blamed(run: Run) -> set[DomainId]:
 @pytest.mark.parametrize("seed", tiered(test=2, long=20, release=200))
 def test_every_rule_holds_under_every_drawn_fault(seed: int) -> None:
     Run(seed, replace(draw_options(seed), stopped_boot_ms=(300, 3_000)[seed % 2])).go()
+
+
+@pytest.mark.parametrize("seed", tiered(test=1, long=16, release=100))
+def test_every_rule_holds_with_clean_disks_too(seed: int) -> None:
+    Run(seed, replace(with_clean_disks(seed, draw_options(seed)), stopped_boot_ms=(300, 3_000)[seed % 2])).go()
 
 
 @pytest.mark.parametrize("is_best_effort", [False, True])
