@@ -125,8 +125,10 @@ async def clone(source: Path, target: Path) -> None:
     except CleanDiskError as error:
         shortage = error  # A full copy would take the space of the replicas and the log before it fails.
     reflink = "--reflink=auto" if shortage is None else "--reflink=always"
+    # `--archive` alone ignores an attribute that it cannot write. With one, an overlay hides the image's deleted files.
+    options = ("--archive", "--preserve=xattr", reflink, "--no-target-directory")
     try:
-        await _run("cp", "--archive", reflink, "--no-target-directory", str(source), str(target))
+        await _run("cp", *options, str(source), str(target))
         await make_durable(target)
     except CleanDiskError as error:
         await asyncio.to_thread(delete_disks, [target])
