@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.timeout(1800)]
 UPDATES_MAX = 10
 VALUE = b"precious" * 6000
 STATE_BYTES_MIN = 20 * len(VALUE)
-"""A new disk must not suggest such a state. The server would find that wrong, and wait for a much larger one."""
 
 
 @pytest.mark.parametrize("driver", ["lxc", "libvirt"])

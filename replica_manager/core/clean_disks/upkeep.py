@@ -81,15 +81,6 @@ class _Rebuild:
     """Whether its snapshot is no longer trusted."""
 
 
-@dataclass(slots=True)
-class _Size:
-    """What is known about the size of the state."""
-
-    guess: int = 0
-    refuted: int = 0
-    """The last guess after which the voted snapshot proved too small."""
-
-
 class CleanDisks:
     """One server's clean disks. The shell reports the end of each `Build` and `Update`."""
 
@@ -111,7 +102,8 @@ class CleanDisks:
         """What the updater is doing."""
         self._wants_scrub = False
         self._rebuild: _Rebuild | None = None
-        self._size = _Size()
+        self._guessed_bytes = 0
+        """The largest guess at the size of the snapshot since a voted one has proved too small."""
         self._stable = _Amount()
         self._sent: dict[int, _Amount] = {}
         """By directory: `_stable` when the disk was last given updates. One that is not listed may lack any."""
@@ -131,8 +123,8 @@ class CleanDisks:
     @property
     def is_wanted(self) -> bool:
         """Whether this server should have clean disks."""
-        bytes_min, size = self.settings.state_bytes_min, self._size
-        is_large = bool(self.stock.disks) or (size.guess >= bytes_min and size.guess > 2 * size.refuted)
+        bytes_min = self.settings.state_bytes_min
+        is_large = bool(self.stock.disks) or self._guessed_bytes >= bytes_min
         return bytes_min > 0 and is_large and has_clones(self._cell)
 
     @property
@@ -181,7 +173,7 @@ class CleanDisks:
 
     def note_size(self, byte_count: int) -> None:
         """Take a guess at the size of the snapshot. It need not be true: a rebuild begins by finding that out."""
-        self._size.guess = max(self._size.guess, byte_count)
+        self._guessed_bytes = max(self._guessed_bytes, byte_count)
 
     def on_frame(self, frame: Pong | StateSet, byte_count: int, output: CoreOutput) -> None:
         """The shell has stored a part of the snapshot (`Pong`), or all of it. It has `byte_count` bytes so far."""
@@ -191,7 +183,7 @@ class CleanDisks:
             return
         rebuild.point = filling.point
         if byte_count < self.settings.state_bytes_min // (2 if self.stock.disks else 1):
-            self._size.refuted, self._rebuild = self._size.guess, None
+            self._guessed_bytes, self._rebuild = 0, None
             self.stock.discard_all("the state is so small that a snapshot is quicker")
 
     def on_snapshot_failed(self, reason: str, output: CoreOutput) -> None:

@@ -66,6 +66,8 @@ class CleanDiskShell:
         self._written_history = ""
         self._swept: object = None
         self._measure_at_s = 0.0
+        self._tried_bytes = 0
+        """The last size of a replica that was large enough for a rebuild to find out the size of the snapshot."""
 
     def open(self, history: str | None, *, is_doubtful: bool) -> None:
         """Take over the disks of an earlier process, if they belong to the agreement log's `history` (D10).
@@ -149,7 +151,10 @@ class CleanDiskShell:
         await self._sweep()
         if not self._disks.is_wanted and self._core.is_current and time.monotonic() >= self._measure_at_s:
             self._measure_at_s = time.monotonic() + MEASURE_S
-            self._disks.note_size(await self._replica_bytes() // DISK_FACTOR)
+            byte_count = await self._replica_bytes()
+            if byte_count > 2 * self._tried_bytes:
+                self._disks.note_size(byte_count // DISK_FACTOR)
+                self._tried_bytes = byte_count if self._disks.is_wanted else self._tried_bytes
 
     async def _save(self) -> None:
         async with self._saving:

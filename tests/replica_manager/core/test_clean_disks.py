@@ -1,7 +1,10 @@
 """The rules of clean disks, on one server's core parts. Source: docs/internals/rules/clean-disks.md."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from exec_wrapper.protocol.wire import StateSet
 from replica_manager.core.cell.copies import sound_count
 from replica_manager.core.cell.effects import RecoveryBegan, RepairRefused, RequestResolved
 from replica_manager.core.cell.entries import Cloned, DomainReady, RecoveryPoint
@@ -173,3 +176,14 @@ def test_a_disk_is_rebuilt_by_age_as_often_as_its_cost_allows(cost_ms: int, due_
     server.tick(2 * due_ms + 1)
     server.tick(2 * due_ms + 2)
     assert server.events == ["rebuild_began", "rebuild_overdue", "rebuild_overdue"]
+
+
+def test_a_guess_that_was_too_large_does_not_hide_a_later_snapshot() -> None:
+    server = Server()
+    server.disks.note_size(1000)
+    server.tick()
+    server.disks._export = Mock(filling=Mock(point=11, is_set=True))
+    server.disks.on_frame(StateSet(11), 99, CoreOutput())
+    assert not server.disks.is_wanted
+    server.disks.note_size(100)
+    assert server.disks.is_wanted
