@@ -153,9 +153,9 @@ class Peaks:
                 parts[domain] += max(0, self.snapshot_bytes - sizes["journal.next"])  # Its full size is soon over.
         for path, size in unnamed[""]:
             parts["clean" if path.startswith(str(self._clean_files.directory)) else "spool"] += size
-        for path in self._clean_files.unused(()):
-            files = list(named_files(path))
-            is_disk = path.parent in self._clean_files.storage
+        for entry in self._clean_files.unused(()):
+            files = list(named_files(entry))
+            is_disk = entry.parent in self._clean_files.storage
             parts["clean"] += self._data_bytes(files) if is_disk else sum(size for _, size in files)
         instances = [path for path in scratch.PARENT.glob("spare-instance-*") if scratch.locks_around(path)]
         parts["backup"] = sum(self._data_bytes(list(named_files(path))) for path in instances)
