@@ -45,7 +45,7 @@ def test_notes_with_any_changed_bit_name_no_other_disk(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("has_reflinks", [False, True])
 def test_without_room_only_a_reflink_is_made(source: Path, monkeypatch: pytest.MonkeyPatch, has_reflinks: bool) -> None:
-    script = f'touch "$5"; [ "$2" = --reflink=always ] && exit {int(not has_reflinks)}; touch "$4.copied"'
+    script = f'touch "$6"; [ "$3" = --reflink=always ] && exit {int(not has_reflinks)}; touch "$5.copied"'
     replace_cp(source.parent, monkeypatch, script)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1_000_000, free=150_000))
     target = source.with_name("target")
