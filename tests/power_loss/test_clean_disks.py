@@ -58,6 +58,13 @@ def spare(cell: PowerCell, *words: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(spare_command(*words, "-c", str(cell.file)), stdin=subprocess.DEVNULL)
 
 
+def recover(cell: PowerCell) -> bool:
+    command = spare_command("recover", "-c", str(cell.file))
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    assert done.returncode == 0 or "another recovery" in done.stderr, done.stderr
+    return done.returncode == 0
+
+
 def has_clean_disks(cell: PowerCell) -> bool:
     rows = [row for server in cell.servers for row in cell.ask(server).get("clean_disks", ())]
     return len(rows) == 4 and all(row["age_s"] is not None for row in rows)
@@ -112,7 +119,7 @@ def test_a_power_cut_loses_no_write_and_later_clones_have_the_right_state(cell: 
     for _ in range(6):
         until(lambda: has_clean_disks(cell), "the clean disks")
         before = cell.newest_events()
-        assert spare(cell, "recover").wait() == 0
+        until(lambda: recover(cell), "the end of the recovery that repeats the interrupted one")
         checkpoint = cell.checkpoint()
         assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
         cloned |= {(one["server"], one["data"]["directory"]) for one in cell.events_since(before, ["domain_cloned"])}

@@ -102,6 +102,10 @@ class DomainTable:
         """Return a value that is equal only for twins, which are clones of one clean disk."""
         return server_of(domain), self.origins.get(domain, domain)
 
+    def count_distinct(self, records: Iterable[DomainRecord]) -> int:
+        """Return the number of these domains, if twins count as one (D7)."""
+        return len({self.source_of(record.domain) for record in records})
+
     def without_twins(self, votes: dict[DomainId, bytes]) -> dict[DomainId, bytes]:
         """Return the votes that count if twins are one voter (D7). The oldest twin speaks for all."""
         if not self.origins:

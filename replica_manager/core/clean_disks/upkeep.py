@@ -275,7 +275,8 @@ class CleanDisks:
         """
         is_skipped = effect.action == "skip" and not effect.objection
         is_doubtful = effect.sequence <= self._cell.revival.doubtful_through
-        if is_skipped and is_doubtful and any(disk.point < self._cell.sequence for disk in self.disks):
+        may_have_it = self.is_rebuilding or any(disk.point < self._cell.sequence for disk in self.disks)
+        if is_skipped and is_doubtful and may_have_it:
             self._distrust(f"request {effect.sequence} was skipped, and its update may have been kept")
 
     def on_joined(self, *, has_resumed: bool) -> None:

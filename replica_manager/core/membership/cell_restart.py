@@ -554,4 +554,4 @@ class RebootMonitor:
             return False
         # The serving peers must keep `T + f'` copies, with the values that apply after this departure.
         needed = threshold_after_departure(cell) + max(0, cell.f_prime - 1)
-        return sum(copy.server in peers for copy in copies(cell)) >= needed
+        return cell.table.count_distinct(copy for copy in copies(cell) if copy.server in peers) >= needed

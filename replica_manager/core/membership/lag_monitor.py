@@ -14,11 +14,11 @@ See docs/internals/rules.md, L12: keep what a lagging server needs, and S2: one 
 
 from dataclasses import dataclass
 
+from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.named_events import NamedEvent
 from replica_manager.core.output import CoreOutput
-from replica_manager.protocol.roles import Role
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,11 +93,7 @@ class LagMonitor:
         if cell.restarting is not None:
             return "the cell is restarting"
         threshold = cell.mode.threshold(cell.f_prime - 1, has_unfenced_departure=True)
-        able = [
-            record
-            for record in (*cell.domains_in(Role.ACTIVE), *cell.domains_in(Role.PASSIVE))
-            if record.server != server and not record.suspicion
-        ]
-        if len(able) < threshold:
-            return f"only {len(able)} of the {threshold} domains needed for a vote would remain"
+        able = cell.table.count_distinct(one for one in copies(cell) if one.server != server and not one.suspicion)
+        if able < threshold:
+            return f"only {able} of the {threshold} domains needed for a vote would remain"
         return ""

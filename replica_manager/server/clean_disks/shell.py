@@ -172,8 +172,12 @@ class CleanDiskShell:
     def _vouch(self) -> None:
         """Once this server serves, tie the clean disks to its agreement log.
 
-        The tie ends with the last disk, because the log may lose the entry that has discarded it before the notes know.
+        The tie and the notes end with the last disk, because the log may lose the entry that has discarded it.
         """
+        if self._saved and not self._disks.stock.disks:
+            with contextlib.suppress(OSError):
+                self._files.forget()
+                self._saved = []
         history = self.updates.directory.name if self.updates is not None and self._disks.stock.disks else ""
         if history != self._written_history and self._core.member_state is MemberState.SERVING:
             self._host.write_history(history)

@@ -211,8 +211,8 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
 
     def can_go_on(executed: Container[str]) -> bool:
         present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
-        left = {cell.table.source_of(record.domain) for record in present if record.domain not in executed}
-        return cell.version < FIRST_VERSION_OF_CONSENTS or len(left) >= cell.threshold
+        left = cell.table.count_distinct(record for record in present if record.domain not in executed)
+        return cell.version < FIRST_VERSION_OF_CONSENTS or left >= cell.threshold
 
     for number, token, objection in cell.poison.decide_skips(cell.live_servers, can_go_on):
         domains = () if objection else tuple(map(DomainId, executed[number]))

@@ -86,7 +86,7 @@ def rejection_objection(cell: CellState, image: str) -> str:
     rejected = domains_to_reject(cell, image)
     if not rejected:
         return "no domain runs it"
-    left = sum(record not in rejected for record in copies(cell))
+    left = cell.table.count_distinct(record for record in copies(cell) if record not in rejected)
     return (
         "" if left >= cell.threshold else f"only {left} of the {cell.threshold} domains needed for a vote would remain"
     )

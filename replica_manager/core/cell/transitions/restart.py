@@ -221,7 +221,7 @@ def revivable(cell: CellState) -> list[DomainRecord]:
     trusted = _newest(cell, [record for record in ended if _has_trusted_image(cell, record)])
     # An image that was rolled back or is not yet validated is used only if the others are too few, and never when one
     # vote suffices, because it would then decide alone.
-    is_enough = len(copies(cell)) + len(trusted) >= copies_needed(cell) or cell.threshold == 1
+    is_enough = cell.table.count_distinct((*copies(cell), *trusted)) >= copies_needed(cell) or cell.threshold == 1
     return trusted if is_enough else _newest(cell, ended)
 
 
@@ -236,7 +236,8 @@ def stays_without_domains(cell: CellState, server: int) -> bool:
     if departure_helps(cell):
         return False
     ended = revivable(cell)
-    return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
+    has_votes = cell.table.count_distinct((*copies(cell), *ended)) >= cell.threshold
+    return has_votes or any(record.server == server for record in ended)
 
 
 def have_last_copies(cell: CellState, servers: Collection[int]) -> bool:
