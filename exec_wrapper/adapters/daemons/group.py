@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from exec_wrapper.adapters.container.server import listeners
+from exec_wrapper.adapters.container.server import listeners, unix_listeners
 from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, SHELLS, is_cron
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.protocol.description import Process
@@ -82,9 +82,10 @@ class Group:
         if is_cron([name]):
             self._signalled.update(process_table.descendants(pid))
             number = signal.SIGTERM
-        elif self._is_daemon or (pid not in own and name in SHELLS):
-            below = process_table.descendants(pid)
-            self._jobs.update(below if self._is_daemon or not listeners(below) else ())
+        elif self._is_daemon:
+            self._jobs.update(process_table.descendants(pid))
+        elif name in SHELLS:
+            self._jobs.update(_jobs_below(pid))
         signal_first_thread(pid, number)
 
     def lost_job(self, failed_status: int) -> str:
@@ -117,6 +118,18 @@ class Group:
         for child in self.children:
             child.wait()
         process_table.kill_all(process_table.tagged(self.tag))
+
+
+def _jobs_below(shell: int) -> list[int]:
+    """Return the processes of those commands of a shell in which nothing listens for requests."""
+    below = process_table.inspect_all(process_table.descendants(shell))
+    commands = [[pid, *process_table.descendants(pid)] for pid, info in below.items() if info.parent == shell]
+    return [pid for command in commands if not _listens(command) for pid in command]
+
+
+def _listens(process_ids: list[int]) -> bool:
+    opened = (path for pid in process_ids for path in process_table.open_paths(pid).values())
+    return bool(listeners(process_ids)) or not unix_listeners().isdisjoint(opened)
 
 
 def _status(process_id: int) -> str:
