@@ -39,7 +39,7 @@ from benchmarks.sql.cell import first_process
 from benchmarks.stores.cells import STORES, Place, Store
 from replica_manager.config.schema import BackupSection, UpdatesSection
 from replica_manager.deploy.machine.cell import ignore, wait_until
-from replica_manager.server.clean_disks.files import CleanDiskFiles
+from replica_manager.server.domains.clean_disk_files import CleanDiskFiles
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.settings import SYNC_MS
 from replica_manager.state.backups.writing import take_backup

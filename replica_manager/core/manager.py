@@ -23,7 +23,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.transitions.images import awaits_images
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.core.components import Components
 from replica_manager.core.execution.evidence import Kept
 from replica_manager.core.execution.feed import Feed

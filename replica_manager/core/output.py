@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from exec_wrapper.protocol.wire import StatePart, ToWrapper
 from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
 from replica_manager.core.cell.entries import CellEntry
-from replica_manager.core.clean_disks.records import Job
+from replica_manager.core.clean_disk_records import Job
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.update_buffer import Batch
 from replica_manager.core.named_events import NamedEvent

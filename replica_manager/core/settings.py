@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from replica_manager.core.clean_disks.records import CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDiskSettings
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.execution.retention import RECORDS_KEPT

@@ -7,7 +7,7 @@ import msgspec
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.entries import Fragment, Request, decode_entry, encode_entry
 from replica_manager.core.cell.recoveries import BOOTS_MAX
-from replica_manager.core.clean_disks.records import CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDiskSettings
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings

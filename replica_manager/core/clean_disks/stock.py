@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.image_sets import images_in
 

@@ -23,7 +23,7 @@ from replica_manager.core.cell.entries import Suspected, encode_entry
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.clones import has_clones
-from replica_manager.core.clean_disks.records import (
+from replica_manager.core.clean_disk_records import (
     DIRECTORIES,
     Build,
     CleanDisk,

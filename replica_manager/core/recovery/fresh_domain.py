@@ -9,7 +9,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.clones import lasting_twins
 from replica_manager.core.cell.transitions.recovery import in_order_of_renewal
 from replica_manager.core.cell.transitions.restart import stays_without_domains
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.update_buffer import UpdateBuffer

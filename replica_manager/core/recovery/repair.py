@@ -54,7 +54,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power, PowerAction

@@ -17,11 +17,11 @@ from exec_wrapper.protocol.wire import (
     Synced,
     ToWrapper,
 )
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
 from replica_manager.records.archive.segment import Segment
-from replica_manager.server.clean_disks.files import CleanDiskError
 from replica_manager.server.clean_disks.snapshot import StoredSnapshot
+from replica_manager.server.domains.clean_disk_files import CleanDiskError
 from replica_manager.server.domains.conversation import Conversation
 from replica_manager.server.domains.segment_frames import frames_of
 from replica_manager.server.storage.update_archive import UpdateArchive

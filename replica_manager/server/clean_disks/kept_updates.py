@@ -5,7 +5,7 @@ from pathlib import Path
 from replica_manager.core.execution.update_buffer import Batch
 from replica_manager.core.manager import ManagerCore
 from replica_manager.records.archive.segment import Kind, Record, Segment
-from replica_manager.server.clean_disks.files import CleanDiskError
+from replica_manager.server.domains.clean_disk_files import CleanDiskError
 from replica_manager.server.storage.archive_feed import ArchiveFeed
 from replica_manager.server.storage.update_archive import UpdateArchive
 

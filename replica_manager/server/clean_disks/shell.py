@@ -10,7 +10,7 @@ from typing import NamedTuple
 from exec_wrapper.protocol.wire import FromWrapper, Ping, Pong, SetPart, SetState, StateSet, ToWrapper, WrapperHello
 from images.errors import ImageError
 from replica_manager.config.schema import Config
-from replica_manager.core.clean_disks.records import Build, CleanDisk, KeepUpdates, Update
+from replica_manager.core.clean_disk_records import Build, CleanDisk, KeepUpdates, Update
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput, ExportFailed
@@ -18,10 +18,16 @@ from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.clean_disks.feeding import Feeding
-from replica_manager.server.clean_disks.files import CleanDiskError, CleanDiskFiles, clone, make_durable, require_room
 from replica_manager.server.clean_disks.kept_updates import KeptUpdates
 from replica_manager.server.clean_disks.snapshot import StoredSnapshot
 from replica_manager.server.clean_disks.updater import Updater
+from replica_manager.server.domains.clean_disk_files import (
+    CleanDiskError,
+    CleanDiskFiles,
+    clone,
+    make_durable,
+    require_room,
+)
 from replica_manager.server.domains.conversation import Conversation
 from replica_manager.server.domains.disks import bytes_of, delete_disks, disk_name
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains

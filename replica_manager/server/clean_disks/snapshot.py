@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from exec_wrapper.protocol.wire import SetState
-from replica_manager.server.clean_disks.files import CleanDiskError, require_room
+from replica_manager.server.domains.clean_disk_files import CleanDiskError, require_room
 
 
 class _Part(NamedTuple):

@@ -11,7 +11,7 @@ from replica_manager.core.execution.power import PowerAction
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.server.clean_disks.feeding import Feeding
-from replica_manager.server.clean_disks.files import CleanDiskError
+from replica_manager.server.domains.clean_disk_files import CleanDiskError
 from replica_manager.server.domains.conversation import Conversation
 from replica_manager.server.domains.local_domains import DomainHandler, LocalDomains
 

@@ -1,6 +1,6 @@
 """Builds the part of a server's status that describes its clean disks. No I/O."""
 
-from replica_manager.core.clean_disks.records import DIRECTORIES
+from replica_manager.core.clean_disk_records import DIRECTORIES
 from replica_manager.core.clean_disks.upkeep import OVERDUE_FACTOR, CleanDisks
 from replica_manager.protocol.status import CleanDisk, Status
 

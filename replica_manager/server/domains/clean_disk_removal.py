@@ -6,7 +6,7 @@ They hold users' data, but no write that the domains' disks lack. No error is ra
 import contextlib
 
 from replica_manager.config.schema import Config
-from replica_manager.server.clean_disks.files import CleanDiskFiles
+from replica_manager.server.domains.clean_disk_files import CleanDiskFiles
 from replica_manager.server.domains.disks import delete_disks, foreign_owner
 from replica_manager.system.durable_files import sync_directory
 

@@ -5,14 +5,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from images.errors import ImageError
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.recovery.fresh_domain import domains_that_stay
 from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
-from replica_manager.server.clean_disks.files import CleanDiskError
+from replica_manager.server.domains.clean_disk_files import CleanDiskError
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.set_aside import SetAside

@@ -14,7 +14,7 @@ from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, REBUILD
 from replica_manager.core.cell.transitions.clones import apply_cloned
 from replica_manager.core.cell.transitions.faults import conclude_skips
 from replica_manager.core.cell.transitions.state_points import apply_point, apply_ready
-from replica_manager.core.clean_disks.records import CleanDisk, CleanDiskSettings, Update
+from replica_manager.core.clean_disk_records import CleanDisk, CleanDiskSettings, Update
 from replica_manager.core.clean_disks.upkeep import CleanDisks
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import UpdateBuffer

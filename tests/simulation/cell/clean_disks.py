@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from exec_wrapper.protocol.wire import Pong, StateSet, ToWrapper
-from replica_manager.core.clean_disks.records import Build, CleanDisk, KeepUpdates, Update
+from replica_manager.core.clean_disk_records import Build, CleanDisk, KeepUpdates, Update
 from replica_manager.core.output import CoreOutput, ExportFailed
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState

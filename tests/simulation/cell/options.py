@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from agreement.paxos.settings import AgreementSettings
-from replica_manager.core.clean_disks.records import CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDiskSettings
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.retention import RECORDS_KEPT
 from replica_manager.core.execution.update_buffer import SpoolSettings

@@ -6,7 +6,7 @@ import pytest
 
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT
-from replica_manager.core.clean_disks.records import CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDiskSettings
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.misbehaviour import WrongReply
 from tests.simulation.cell.options import draw_options, quiet, with_clean_disks

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from exec_wrapper.protocol.wire import DAEMON_LOST, Executed
-from replica_manager.core.clean_disks.records import CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDiskSettings
 from replica_manager.core.voting import presence
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 import pytest
 
 from replica_manager.config.schema import Config
-from replica_manager.core.clean_disks.records import CleanDisk, CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDisk, CleanDiskSettings
 from replica_manager.core.clean_disks.upkeep import CleanDisks
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.server.clean_disks.files import CleanDiskFiles
 from replica_manager.server.clean_disks.shell import CleanDiskShell
+from replica_manager.server.domains.clean_disk_files import CleanDiskFiles, clone
 from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.storage.member_log import put_history, read_history
@@ -97,7 +97,7 @@ def test_a_copy_ends_with_its_server(tmp_path: Path) -> None:
     """It would otherwise write into the disk of the next process's fresh domain, which may have the same name."""
     (tmp_path / "cp").write_text("#!/bin/sh\necho copying\nexec cat\n")
     (tmp_path / "cp").chmod(0o700)
-    code = "import asyncio; from replica_manager.server.clean_disks.files import clone; asyncio.run(clone('a', 'b'))"
+    code = f"import asyncio; from {clone.__module__} import clone; asyncio.run(clone('a', 'b'))"
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe, env=environment) as server:

@@ -6,7 +6,7 @@ import pytest
 
 from replica_manager.admin.scrubs import Age, Upkeep
 from replica_manager.api import models
-from replica_manager.core.clean_disks.records import CleanDisk, CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDisk, CleanDiskSettings
 from replica_manager.core.clean_disks.upkeep import CleanDisks
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.status import Status

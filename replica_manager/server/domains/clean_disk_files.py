@@ -13,7 +13,7 @@ import msgspec
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.core.clean_disks.records import CleanDisk
+from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.server.domains.disks import DomainStorage, bytes_of, delete_disks, disk_name
 from replica_manager.server.storage.archive_files import reserve_of
 from replica_manager.system.clock import monotonic_ms

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from replica_manager.core.clean_disks.records import CleanDisk
-from replica_manager.server.clean_disks.files import CleanDiskError, CleanDiskFiles, clone
+from replica_manager.core.clean_disk_records import CleanDisk
+from replica_manager.server.domains.clean_disk_files import CleanDiskError, CleanDiskFiles, clone
 from tests.replica_manager.deploy.machine.fake_members import Cell
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.hypervisor.lxc.container_disk import create_container_disk, overlay_options
-from replica_manager.server.clean_disks.files import CleanDiskError, clone
+from replica_manager.server.domains.clean_disk_files import CleanDiskError, clone
 
 pytestmark = pytest.mark.disk
 
