@@ -182,10 +182,7 @@ def _retire_unproven(cell: CellState, sequence: int, domain: str) -> tuple[Effec
     # Exclude the domains that it is replacing, whose retirement may already be proposed. Version 1 counts them.
     active = cell.lasting if cell.version > 1 else cell.domains_in(Role.ACTIVE)
     others = [*active, *(passive for passive in cell.domains_in(Role.PASSIVE) if passive.is_clean_passive)]
-    if (
-        record is None
-        or cell.table.count_distinct(one for one in others if one.domain != domain) < cell.threshold
-    ):
+    if record is None or cell.table.count_distinct(one for one in others if one.domain != domain) < cell.threshold:
         return ()
     effects = (cell.table.mark_proven_faulty(record, UNPROVEN, sequence), *release_point(cell, record.domain))
     if cell.restarting is None or cell.version == 1:
