@@ -18,6 +18,7 @@ from replica_manager.core.clean_disk_records import CleanDisk, CleanDiskSettings
 from replica_manager.core.clean_disks.upkeep import CleanDisks
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.membership.lag_monitor import LagMonitor, LagSettings
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.repair import Booting
@@ -109,6 +110,26 @@ def test_a_skip_is_refused_if_it_would_leave_only_twins() -> None:
     cell.poison.consent(0, 7, is_open=True, has_fresh_domain=True)
     cell.poison.consent(1, 7, is_open=True, has_fresh_domain=False, executed=["s1.g1", "s1.g2"])
     assert conclude_skips(cell, 9) == (RequestResolved(7, "skip", 3, TOO_FEW_LEFT),)
+
+
+def test_no_lagging_server_is_evicted_if_only_twins_would_remain() -> None:
+    cell = Server().cell
+    monitor = LagMonitor(0, LagSettings(), cell, Mock())
+    assert not monitor._objection(1)
+    cell.table.origins["s0.g1"] = cell.table.origins["s0.g2"] = FIRST.origin
+    assert monitor._objection(1) == "only 1 of the 2 domains needed for a vote would remain"
+
+
+def test_a_doubtful_skip_ends_the_first_rebuild() -> None:
+    server = Server()
+    server.disks.note_size(1000)
+    server.tick()
+    assert server.disks.is_rebuilding
+    server.cell.sequence, server.cell.revival.doubtful_through = 10, 8
+    server.disks.on_resolved(RequestResolved(8, "skip", 1, ""))
+    server.disks._export = Mock(is_under_way=True)
+    server.tick(2)
+    assert not server.disks.is_rebuilding
 
 
 def test_a_replayed_skip_discards_no_later_disk() -> None:

@@ -72,6 +72,7 @@ def test_the_log_disowns_discarded_disks_at_once(config: Config) -> None:
     disks.stock.discard_all("a skip")
     shell.carry_out(CoreOutput())
     host.write_history.assert_called_once_with("")
+    assert CleanDiskFiles(config, 0).load() == ("", []), "a server that joins has no log to ask"
 
 
 def test_notes_without_a_history_match_no_log(config: Config) -> None:
