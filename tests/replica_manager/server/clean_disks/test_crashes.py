@@ -98,7 +98,7 @@ def test_a_copy_ends_with_its_server(tmp_path: Path) -> None:
     """It would otherwise write into the disk of the next process's fresh domain, which may have the same name."""
     (tmp_path / "cp").write_text("#!/bin/sh\necho copying\nexec cat\n")
     (tmp_path / "cp").chmod(0o700)
-    code = f"import asyncio; from {clone.__module__} import clone; asyncio.run(clone('a', 'b'))"
+    code = f"from {clone.__module__} import *; asyncio.run(clone(Path('{tmp_path}/cp'), Path('{tmp_path}/b')))"
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe, env=environment) as server:
