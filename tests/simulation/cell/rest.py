@@ -33,6 +33,7 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
     values = sum(len(record.values) for record in core.parts.requests.records(1))
     unordered = server.agreement.undelivered_count if isinstance(server.agreement, Node) else 0
     is_complete = len(core.cell.live_servers) == core.cell.mode.server_count
+    can_rebuild = is_complete or core.clean_disks._is_calm()
     is_lowest = server.number == min(core.cell.live_servers)
     found = {
         f"it is still {core.member_state.value}": core.member_state is not MemberState.SERVING,
@@ -42,7 +43,7 @@ def unrest(server: SimulatedServer, options: Options) -> str | None:
         f"checkpoint {core.cell.open_point} is open": core.cell.open_point > 0,
         "an export is under way": core.parts.export.is_under_way,
         "a clean disk is being written": core.clean_disks.job is not None or core.clean_disks.is_rebuilding,
-        "a clean disk is missing": core.clean_disks.is_wanted and is_complete and core.clean_disks.due() != {},
+        "a clean disk is missing": core.clean_disks.is_wanted and can_rebuild and core.clean_disks.due() != {},
         "two domains are twins": bool(lasting_twins(core.cell, server.number)),
         "a fresh domain is under way": core.parts.need.fresh is not None,
         "a recovery is under way": core.cell.recoveries.current is not None,
