@@ -158,6 +158,7 @@ nav:
               - internals/rules/membership.md
               - internals/rules/planned-work.md
               - internals/rules/recovery.md
+              - internals/rules/clean-disks.md
               - internals/rules/outside.md
               - internals/rules/daemons.md
               - internals/rules/kept-servers.md

@@ -159,6 +159,7 @@ def cell_entries() -> list[bytes]:
         entries.RecoveryPoint("recovery", 40, 2),
         entries.RecoveryBegun("resilient", 2, 1 << 50),
         entries.NextBooted("s1.g4", 2),
+        entries.Cloned("s1.g5", "1@20", 2, 30, "shop-1", 1),
         entries.Switch("s1.g4", 41),
         entries.RecoveryAborted(2, "states do not come in time"),
         entries.SettleImage(1, "key-value-3fa9c2d1e0b7", 1),
