@@ -16,6 +16,12 @@ from replica_manager.system.durable_files import replace_file
 APPLIED_VARIABLE = "SPARE_APPLIED_SETTINGS"
 """Names the stored settings that a process uses instead of its cell file."""
 _OF_A_MEMBER = ".settings"
+_NEWER_KEYS = (
+    ("hypervisor", "mixed_processors"),
+    ("recovery", "clean_disk_bytes_min"),
+    ("recovery", "clean_disk_updates_max"),
+)
+"""Release 0.5.0 does not know these, so they are left out while they have their defaults."""
 
 
 def store_applied(config: Config) -> None:
@@ -50,8 +56,10 @@ def _file_of(paths: CellPaths, kind: MemberKind, member: int) -> Path:
 def _write(file: Path, config: Config) -> None:
     """Write the settings so that release 0.5.0 can read them at a downgrade. It refuses newer keys and versions."""
     settings = msgspec.to_builtins(config, enc_hook=str)
-    if not config.hypervisor.mixed_processors:
-        del settings["hypervisor"]["mixed_processors"]
+    for section, key in _NEWER_KEYS:
+        table = getattr(config, section)
+        if getattr(table, key) == getattr(type(table)(), key):
+            del settings[section][key]
     if config.cell.is_byzantine and config.cell.max_protocol_version == NEWEST_VERSION:  # It has no effect there.
         del settings["cell"]["speak_at_most"]
     replace_file(file, msgspec.json.encode(settings))
