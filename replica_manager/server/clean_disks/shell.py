@@ -174,6 +174,7 @@ class CleanDiskShell:
                 self._saved = []
                 raise
             self._saved = disks
+            self._vouch()  # The last disk may have been discarded meanwhile.
 
     def _vouch(self) -> None:
         """Once this server serves, tie the clean disks to its agreement log.
