@@ -20,8 +20,11 @@ _SYS_TGKILL = 234
 class Group:
     """Only that of a kept server has several children, such as nginx."""
 
-    def __init__(self, spec: Process, detaches: bool = False, members: Sequence[Process] = ()) -> None:
-        """If there are several children, `members` describes each."""
+    def __init__(
+        self, spec: Process, detaches: bool = False, members: Sequence[Process] = (), address: str = ""
+    ) -> None:
+        """If there are several children, `members` describes each. A kept server listens on `address`."""
+        self._address = address
         self.tag = process_table.new_tag()
         self.children: list[subprocess.Popen[bytes]] = []
         self.grace_s = spec.stop_grace_s
@@ -69,7 +72,7 @@ class Group:
                 self._signal(pid, name)
                 self._has_signalled_job |= is_job
                 is_new = True
-            elif name in SHELLS:  # A script may finish its steps, but a worker that it runs must stop.
+            elif _is_shell(pid):  # A script may finish its steps, but a worker that it runs must stop.
                 below = sorted(child for child in working if found[child].parent == pid)
                 self._jobs.update(below)
                 tops += below
@@ -84,8 +87,8 @@ class Group:
             number = signal.SIGTERM
         elif self._is_daemon:
             self._jobs.update(process_table.descendants(pid))
-        elif name in SHELLS:
-            self._jobs.update(_jobs_below(pid))
+        else:  # A program such as tini passes the signal on to a shell below it.
+            self._jobs |= _jobs_of_shells(pid, self._address)
         signal_first_thread(pid, number)
 
     def lost_job(self, failed_status: int) -> str:
@@ -120,16 +123,41 @@ class Group:
         process_table.kill_all(process_table.tagged(self.tag))
 
 
-def _jobs_below(shell: int) -> list[int]:
-    """Return the processes of those commands of a shell in which nothing listens for requests."""
-    below = process_table.inspect_all(process_table.descendants(shell))
-    commands = [[pid, *process_table.descendants(pid)] for pid, info in below.items() if info.parent == shell]
-    return [pid for command in commands if not _listens(command) for pid in command]
+def _jobs_of_shells(top: int, address: str) -> set[int]:
+    """Return the processes of the commands that shells run at or below `top`, but for the one that has the server.
+
+    A subshell is no job, because a loop in it would never end. Its commands are.
+    """
+    found = process_table.inspect_all([top, *process_table.descendants(top)])
+    servers, jobs = _holders(address, list(found)), set[int]()
+    for pid, info in found.items():
+        if info.parent in found and _is_shell(info.parent) and _command_line(pid) != _command_line(info.parent):
+            command = {pid, *process_table.descendants(pid)}
+            jobs |= set() if command & servers else command
+    return jobs
 
 
-def _listens(process_ids: list[int]) -> bool:
-    opened = (path for pid in process_ids for path in process_table.open_paths(pid).values())
-    return bool(listeners(process_ids)) or not unix_listeners().isdisjoint(opened)
+def _holders(address: str, process_ids: list[int]) -> set[int]:
+    """Return those of the processes that listen on the server's address."""
+    if address.startswith("tcp:"):
+        return listeners(process_ids).get(int(address.rpartition(":")[2]), set())
+    rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines())
+    name = Path(address.removeprefix("unix:")).name  # The server may have another root.
+    sockets = unix_listeners() & {f"socket:[{row[6]}]" for row in rows if Path(row[-1]).name == name}
+    return {pid for pid in process_ids if sockets.intersection(process_table.open_paths(pid).values())}
+
+
+def _is_shell(process_id: int) -> bool:
+    """A script that is run directly has its own name, so this goes by the executable."""
+    with suppress(OSError):
+        return Path(f"/proc/{process_id}/exe").readlink().name in {*SHELLS, "busybox"}
+    return False
+
+
+def _command_line(process_id: int) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{process_id}/cmdline").read_bytes()
+    return b""
 
 
 def _status(process_id: int) -> str:

@@ -350,7 +350,8 @@ class Daemons:
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         detaches = bool(container and index is not None and container.spec.lasting[index].detaches)
         budget, skipped_ids = rules.first_budget(life), rules.skipped_ids(life, number - 1, len(self._known))
-        group = Group(spec, detaches, self._application if name == SERVER else ())
+        members = self._application if name == SERVER else ()
+        group = Group(spec, detaches, members, self._upkeep.description.http_address)
         try:
             self._kept[name] = KeptDaemon(self._upkeep, number, group, spawn, time_us, budget, skipped_ids)
         except StartFailed as error:
