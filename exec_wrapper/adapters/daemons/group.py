@@ -143,7 +143,7 @@ def _holders(address: str, process_ids: list[int]) -> set[int]:
         return listeners(process_ids).get(int(address.rpartition(":")[2]), set())
     rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines())
     name = Path(address.removeprefix("unix:")).name  # The server may have another root.
-    sockets = unix_listeners() & {f"socket:[{row[6]}]" for row in rows if Path(row[-1]).name == name}
+    sockets = unix_listeners() & {f"socket:[{row[6]}]" for row in rows if len(row) > 7 and Path(row[-1]).name == name}
     return {pid for pid in process_ids if sockets.intersection(process_table.open_paths(pid).values())}
 
 
