@@ -26,8 +26,6 @@ class Companions:
         self._groups: dict[str, Group] = {}
         self._killed_at_us: dict[str, int] = {}
         """The end of the grace period, for each that has got its stop signal."""
-        self._signal_status = 0
-        """A negative `Report.failed_status` during this stop. The supervisor does not say whose process it was."""
 
     @property
     def due_us(self) -> int:
@@ -83,10 +81,6 @@ class Companions:
             failure = group.failure(status, status is None or group.is_working, life.is_stopping, is_late)
             if failure is None:
                 continue
-            failed_status = self._server.remove(self._groups.pop(name))
-            self._signal_status = min(self._signal_status, failed_status)
-            failure = failure or group.lost_job(failed_status or self._signal_status)
+            loss = self._server.remove(self._groups.pop(name))
             self._killed_at_us.pop(name, None)
-            self._lives[name] = self._daemons.ended(name, life, time_us, failure)
-        if not self.are_stopping:
-            self._signal_status = 0
+            self._lives[name] = self._daemons.ended(name, life, time_us, failure or loss)

@@ -1,20 +1,19 @@
 """The processes that descend from one start of a daemon or a kept server: their stop signal, and their end."""
 
-import ctypes
-import os
 import signal
 import subprocess
 from collections import deque
-from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Callable, Iterator, Sequence
 
-from exec_wrapper.adapters.container.server import listeners, unix_listeners
-from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, SHELLS, is_cron
+from exec_wrapper.adapters.daemons.jobs import Jobs, is_shell
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
+from exec_wrapper.adapters.daemons.signals import handles, signal_first_thread
 from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.supervisor import Protection, Supervisor
 from exec_wrapper.protocol.description import Process
 
-_SYS_TGKILL = 234
+Spawn = Callable[[int, Supervisor], "Iterator[subprocess.Popen[bytes]]"]
+"""Starts the children of a `Group`, given its tag."""
 
 
 class Group:
@@ -32,10 +31,16 @@ class Group:
         self._own_signals = [signal.Signals[member.stop_signal] for member in members]
         self._detaches = detaches
         self._is_daemon = not (members or detaches)
-        self._jobs: set[int] = set()
-        """The processes that were below a shell when that got the stop signal, other than the kept server."""
+        self._descendants: set[int] = set()
+        """Those of a daemon when it got the stop signal. Like jobs, they get it only if they have a handler."""
         self._signalled: set[int] = set()
-        self._has_signalled_job = False
+        self._has_lost_job = False
+
+    def start(self, spawn: Spawn, supervisor: Supervisor) -> None:
+        """Start its children, which are held before their first instruction. Raises `JobFailed`."""
+        self._supervisor = supervisor
+        self._jobs = Jobs(supervisor, self._stop_signal, self._address)
+        self.children += spawn(self.tag, supervisor)
 
     @property
     def first(self) -> "subprocess.Popen[bytes]":
@@ -55,49 +60,54 @@ class Group:
     def signal_stop(self) -> bool:
         """Send the stop signal to each process that has no parent in the group, and return whether one was new.
 
-        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee. The job
-        of a shell gets it only once it has a handler, and otherwise has the grace period to finish.
+        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee. A job
+        gets it only once it has a handler, and a shell only once it is not busy. See `jobs`.
         """
         found = process_table.inspect_all(process_table.tagged(self.tag))
-        working = {pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS}
-        tops = deque(sorted(pid for pid in working if found[pid].parent not in found))
-        is_new = False
+        is_new = self._jobs.survey(found)
+        busy = self._jobs.busy_shells
+        working = sorted(pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS)
+        tops = deque(pid for pid in working if found[pid].parent not in found or found[pid].parent in busy)
         while tops:
             pid = tops.popleft()
-            if pid in self._signalled:
+            if pid in self._signalled or pid in busy:
                 continue
-            name = found[pid].name
-            is_job = pid in self._jobs and not is_cron([name])
-            if not is_job or _handles(pid, self._stop_signal):
-                self._signal(pid, name)
-                self._has_signalled_job |= is_job
+            is_job = self._is_job(pid) and not is_cron([found[pid].name])
+            if not is_job or handles(pid, self._stop_signal):
+                self._signal(pid, found[pid].name, is_job)
                 is_new = True
-            elif _is_shell(pid):  # A script may finish its steps, but a worker that it runs must stop.
-                below = sorted(child for child in working if found[child].parent == pid)
-                self._jobs.update(below)
-                tops += below
+            elif is_shell(pid):  # A script may finish its steps, but a worker that it runs must stop.
+                tops += (child for child in working if found[child].parent == pid)
         return is_new
 
-    def _signal(self, pid: int, name: str) -> None:
+    def _is_job(self, pid: int) -> bool:
+        return pid in self._jobs.process_ids or pid in self._descendants
+
+    def _signal(self, pid: int, name: str, is_job: bool) -> None:
         own = {child.pid: number for child, number in zip(self.children, self._own_signals, strict=False)}
         number = own.get(pid, self._stop_signal)
         self._signalled.add(pid)
         if is_cron([name]):
             self._signalled.update(process_table.descendants(pid))
             number = signal.SIGTERM
-        elif self._is_daemon:
-            self._jobs.update(process_table.descendants(pid))
-        else:  # A program such as tini passes the signal on to a shell below it.
-            self._jobs |= _jobs_of_shells(pid, self._address)
+        elif self._is_daemon and not is_shell(pid):
+            self._descendants.update(process_table.descendants(pid))
+        if is_job:
+            self._supervisor.protect(pid, Protection.WATCHED)
         signal_first_thread(pid, number)
 
+    def note_failure(self, failed_status: int) -> None:
+        """Take note of a `Report.failed_status`, which may be about another group."""
+        self._has_lost_job |= self._is_job(-failed_status)
+
     def lost_job(self, failed_status: int) -> str:
-        """Return why a job may be lost, given `Report.failed_status`, or an empty string."""
+        """Return why a job may be lost, given `Report.failed_status` at its end, or an empty string."""
+        self.note_failure(failed_status)
         if failed_status > 0:
             return f"one of its processes has exited with status {failed_status}"
-        if failed_status and self._has_signalled_job:
-            return "a process below its shell has died of the stop signal"
-        return ""
+        if self._has_lost_job:
+            return "a process below its shell has died of a signal"
+        return "its shell was stopped between two commands, because it never sleeps" if self._jobs.has_cut_loop else ""
 
     def failure(self, status: int | None, is_working: bool, is_stopping: bool, is_late: bool) -> str | None:
         """Return None while it goes on. Otherwise return why its end may have cost a job, or an empty string."""
@@ -121,66 +131,3 @@ class Group:
         for child in self.children:
             child.wait()
         process_table.kill_all(process_table.tagged(self.tag))
-
-
-def _jobs_of_shells(top: int, address: str) -> set[int]:
-    """Return the processes of the commands that shells run at or below `top`, but for the one that has the server.
-
-    A subshell is no job, because a loop in it would never end. Its commands are.
-    """
-    found = process_table.inspect_all([top, *process_table.descendants(top)])
-    servers, jobs = _holders(address, list(found)), set[int]()
-    for pid, info in found.items():
-        if info.parent in found and _is_shell(info.parent) and _command_line(pid) != _command_line(info.parent):
-            command = {pid, *process_table.descendants(pid)}
-            jobs |= set() if command & servers else command
-    return jobs
-
-
-def _holders(address: str, process_ids: list[int]) -> set[int]:
-    """Return those of the processes that listen on the server's address."""
-    if address.startswith("tcp:"):
-        return listeners(process_ids).get(int(address.rpartition(":")[2]), set())
-    rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines())
-    name = Path(address.removeprefix("unix:")).name  # The server may have another root.
-    sockets = unix_listeners() & {f"socket:[{row[6]}]" for row in rows if len(row) > 7 and Path(row[-1]).name == name}
-    return {pid for pid in process_ids if sockets.intersection(process_table.open_paths(pid).values())}
-
-
-def _is_shell(process_id: int) -> bool:
-    """A script that is run directly has its own name, so this goes by the executable."""
-    with suppress(OSError):
-        return Path(f"/proc/{process_id}/exe").readlink().name in {*SHELLS, "busybox"}
-    return False
-
-
-def _command_line(process_id: int) -> bytes:
-    with suppress(OSError):
-        return Path(f"/proc/{process_id}/cmdline").read_bytes()
-    return b""
-
-
-def _status(process_id: int) -> str:
-    return Path(f"/proc/{process_id}/status").read_text(errors="replace")
-
-
-def _has_signal(status: str, mask: str, number: int) -> bool:
-    return bool(int(status.partition(f"\n{mask}:")[2].split()[0], 16) >> (number - 1) & 1)
-
-
-def _handles(process_id: int, number: int) -> bool:
-    """Return whether a process catches a signal, or blocks it in order to wait for it."""
-    with suppress(FileNotFoundError, ProcessLookupError):
-        status = _status(process_id)
-        return _has_signal(status, "SigCgt", number) or _has_signal(status, "SigBlk", number)
-    return False
-
-
-def signal_first_thread(process_id: int, number: int) -> None:
-    """Signal a process's main thread, as Linux prefers. While that waits for its turn, kill(2) would pick another."""
-    with suppress(FileNotFoundError, ProcessLookupError):
-        status = _status(process_id)
-        if _has_signal(status, "SigBlk", number) or "\nState:\tZ" in status:
-            os.kill(process_id, number)
-        else:
-            ctypes.CDLL(None).syscall(_SYS_TGKILL, process_id, process_id, int(number))

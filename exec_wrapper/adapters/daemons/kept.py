@@ -6,14 +6,14 @@ which a worker asks for its next job. See docs/internals/rules/daemons.md, Z3 an
 """
 
 import re
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from exec_wrapper.adapters.daemons.group import Group, signal_first_thread
+from exec_wrapper.adapters.daemons.group import Group, Spawn
+from exec_wrapper.adapters.daemons.signals import signal_first_thread
 from exec_wrapper.adapters.errors import JobFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.upkeep import Upkeep
@@ -36,9 +36,6 @@ _DAY_US, _LATE_DAYS_MAX = 86_400 * 1_000_000, 20
 _DATABASE_PAUSE_S = 0.001
 _LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
 _SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
-
-Spawn = Callable[[int, Supervisor], "Iterator[subprocess.Popen[bytes]]"]
-"""Starts the children of a `Group`, given its tag."""
 
 
 class Ending(NamedTuple):
@@ -106,16 +103,18 @@ class KeptDaemon:
     def add(self, group: Group, spawn: Spawn) -> Group:
         """Start processes, which are held before their first instruction. Raises `JobFailed`."""
         self._groups.append(group)
-        group.children += spawn(group.tag, self._supervisor)
+        group.start(spawn, self._supervisor)
         return group
 
-    def remove(self, group: Group) -> int:
-        """Kill the processes of a group other than the first. Return `Report.failed_status` from before that."""
+    def remove(self, group: Group) -> str:
+        """Kill the processes of a group other than the first. Return why it may have lost a job before that."""
         failed_status = self._supervisor.take_failed_status()
         self._groups.remove(group)
         group.kill()
         self._supervisor.take_failed_status()
-        return failed_status
+        for other in self._groups:
+            other.note_failure(failed_status)
+        return group.lost_job(failed_status)
 
     def process_ids(self) -> list[int]:
         """Return the ids of all its processes."""
@@ -171,6 +170,8 @@ class KeptDaemon:
             self._redis.wake()
         while self.signals and self._main.first.returncode is None:
             signal_first_thread(self._main.first.pid, self.signals.pop())
+        if self.signal_us is not None:  # A busy loop is never idle.
+            self._signal()
         while True:
             if self.signal_us is None and supervisor.now_ns > end_ns + _AHEAD_NS:
                 limit = last_limit = self._point_count - 1  # It is too far ahead, so cut the run at once.
@@ -362,7 +363,9 @@ class KeptDaemon:
         awaited = self._groups if is_stopping else [self._main]
         is_working = report.state != ENDED and (status is None or any(group.is_working for group in awaited))
         failure = self._main.failure(status, is_working, is_stopping, self._supervisor.now_ns >= self._killed_at_ns)
-        return self._main.lost_job(report.failed_status) if failure == "" and is_stopping else failure
+        if failure == "" and is_stopping:
+            return max(group.lost_job(report.failed_status) for group in self._groups)
+        return failure
 
 
 def _holds_sqlite_lock(tag: int) -> bool:

@@ -16,6 +16,7 @@ import struct
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from enum import IntEnum
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,7 +30,7 @@ START_NS = 1000 * SECOND_NS
 IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c."""
 
-_ATTACH, _WATCH, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS, _TAKE_FAILURE = range(7)
+_ATTACH, _WATCH, _RUN, _HALT, _KEEP_EVENTS, _FORGET_EVENTS, _TAKE_FAILURE, _PROTECT = range(8)
 _COMMAND, _REPLY = struct.Struct("5q"), struct.Struct("7q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
@@ -38,6 +39,16 @@ _CHECK_MS = 100
 _libc = ctypes.CDLL(None, use_errno=True)
 _prctl = _libc.prctl
 _prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+
+
+class Protection(IntEnum):
+    """What the supervisor does for a process during a stop; see parts/stops.c."""
+
+    NONE = 0
+    SPARED = 1
+    """A signal for which it has no handler is held back, unless the adapter or a protected process has sent it."""
+    WATCHED = 2
+    """It is spared, and its death by a signal is reported."""
 
 
 class Report(NamedTuple):
@@ -49,8 +60,8 @@ class Report(NamedTuple):
     """When the next wait expires; `NEVER` if none will."""
     point_count: int
     failed_status: int
-    """The exit status of a process that has failed after a signal from the adapter. Otherwise minus that signal,
-    if one that the adapter has not started has died of it. Otherwise 0."""
+    """The exit status of a process that has failed after a signal from the adapter. Otherwise minus the id of one that
+    was `Protection.WATCHED` and has died of a signal. Otherwise 0."""
     has_watches: int
     """Whether a daemon uses inotify."""
 
@@ -168,6 +179,10 @@ class Supervisor:
         """Stop the clock. Return when the next wait of a process expires, or by default that of any."""
         self._send(_HALT, self.now_ns, process_id)
         return self._receive(lambda: None).due_ns
+
+    def protect(self, process_id: int, protection: Protection) -> None:
+        """Set the protection of a process. Without any, it gets the signal that was held back."""
+        self._send(_PROTECT, process_id, protection)
 
     def take_failed_status(self) -> int:
         """Return `Report.failed_status`, and reset it."""

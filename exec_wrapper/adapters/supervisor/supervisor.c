@@ -88,5 +88,6 @@ static struct shared_page *page;
 #include "parts/clients.c"
 #include "parts/turns.c"
 #include "parts/filter.c"
+#include "parts/stops.c"
 #include "parts/events.c"
 #include "parts/commands.c"

@@ -4,7 +4,7 @@
 #define SCAN_PAUSE_NS_MAX 5000000
 #define SCAN_PAUSE_NS_BUSY 2000000 /* for a thread that can hardly block without a stop */
 
-enum operation { ATTACH, WATCH, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS, TAKE_FAILURE };
+enum operation { ATTACH, WATCH, RUN, HALT, KEEP_EVENTS, FORGET_EVENTS, TAKE_FAILURE, PROTECT };
 enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
 static struct { int64_t operation, number, value, second, third; } command = {HALT};
@@ -32,6 +32,7 @@ static void receive_command(void) {
     struct msghdr message = {.msg_iov = &part, .msg_iovlen = 1, .msg_control = space, .msg_controllen = sizeof space};
     if (recvmsg(control, &message, 0) != sizeof next) exit(0);
     if (next.operation == WATCH) return watch(next.value);
+    if (next.operation == PROTECT) return protect(next.value, next.second);
     if (next.operation == ATTACH) { /* This comes from the new process itself. */
         starting = ((struct ucred *)CMSG_DATA(CMSG_FIRSTHDR(&message)))->pid;
         if (ptrace(PTRACE_SEIZE, starting, 0, TRACE_OPTIONS)) fail("ptrace");

@@ -6,23 +6,6 @@
 
 static pid_t starting; /* It has attached itself, and needs no turn until it executes its program. */
 
-static int64_t failed_status; /* see Report.failed_status */
-
-/* A sender outside the daemon's namespace has no id. */
-static void note_sender(struct thread *one) {
-    siginfo_t info;
-    struct thread *first = find_thread(one->process);
-    if (first && !ptrace(PTRACE_GETSIGINFO, one->id, 0, &info) && (info.si_code == SI_USER || info.si_code == SI_TKILL) && !info.si_pid)
-        first->given_signal = info.si_signo;
-}
-
-static void note_exit(const struct thread *one, bool is_killed, int status) {
-    int code = is_killed ? 128 + status : status;
-    if (!one->given_signal || !code) return;
-    if (code != 128 + one->given_signal) failed_status = code;
-    else if (is_killed && !one->is_first && !failed_status) failed_status = -one->given_signal;
-}
-
 /* Returns the descriptor that a call reads or writes, or -1. */
 static int used_by(const struct user_regs_struct *call) {
     switch (call->orig_rax) {
@@ -77,7 +60,7 @@ static void on_exec(struct thread *one) {
     struct thread *former = (pid_t)former_id == one->id ? NULL : find_thread(former_id);
     if (former) forget_thread(former); /* It has taken the id of the first thread. */
     if (turn == (pid_t)former_id) turn = last_turn = one->id;
-    if (starting == one->id) starting = 0, one->is_first = true;
+    if (starting == one->id) starting = 0;
     one->is_waiting = one->is_expiring = one->is_in_call = one->is_held = one->is_suspended = one->is_rewound = false;
     one->poll_phase = NO_POLL, doubt_all();
     delete_timers(one->process, 1 << POSIX_TIMER, -1), forget_timer_files(one->process, -1);
@@ -101,7 +84,7 @@ static void on_stop(struct thread *one, int event, int signal) {
         return;
     case 0:
         if (signal == END_OF_CALL) is_held = on_end_of_call(one);
-        else one->signal = signal, note_signal(one, signal), note_sender(one);
+        else one->signal = signal, note_signal(one, signal), screen_signal(one);
     }
     bool is_asking = one->id == asker && (one->is_rewound || (event == PTRACE_EVENT_SECCOMP && one->poll_phase));
     if (one->id == starting || is_asking || (one->id == turn && !is_held)) resume(one);

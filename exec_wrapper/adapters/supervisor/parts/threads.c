@@ -37,8 +37,9 @@ struct thread {
     char *sets;           /* those that it has given to select() */
     uint64_t poll_mark;
     int call_file, runs_file, stat_file;
-    bool is_first;        /* The adapter has started it. */
-    int given_signal;     /* the last that the adapter has sent to its process */
+    enum protection { UNPROTECTED, SPARED, WATCHED } protection; /* these three are for stops.c */
+    int given_signal;     /* the last that its process has got from the adapter or, if protected, from a stranger */
+    int deferred_signal;
     struct program program; /* in the first thread of a process */
     bool renames_log;       /* see `is_older_log` */
     bool creates_file;      /* its call opens a file that did not exist */

@@ -1,57 +1,84 @@
-"""Which processes of a kept server get the stop signal."""
+"""At a stop, the work that a shell has in hand beside a kept server is finished, or its loss is reported."""
 
-import subprocess
+import shlex
 import sys
-from functools import partial
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 
-from exec_wrapper.adapters.daemons.group import Group
-from exec_wrapper.adapters.http import process_table
-from exec_wrapper.protocol.description import Process
-from tests.waiting import until
+from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell, crashes, pass_time, restart
+from tests.exec_wrapper.adapters.daemons.kept_cell import ask, begin
+from tests.tiers import long
 
-PROGRAM = """
-import os, socket, sys, time
-name = sys.argv[1]
-tcp, unix = socket.create_server(("127.0.0.1", 0)), socket.create_server(name + ".sock", family=socket.AF_UNIX)
-with open(name, "w") as file:
-    print(os.getpid(), tcp.getsockname()[1], file=file)
-time.sleep(600)
+pytestmark = pytest.mark.slow
+
+
+def python(code: str) -> str:
+    return shlex.join([sys.executable, "-S", "-c", f"import os, signal, socket, sys, time\n{code}"])
+
+
+def step(name: str, seconds: float, before: str = "") -> str:
+    return python(f"{before}\ntime.sleep({seconds})\nprint({name!r}, file=open(os.environ['DATA'] + '/steps', 'a'))")
+
+
+def init(target: str) -> list[str]:
+    """Like tini, which signals its child, or like dumb-init, which signals the child's group."""
+    code = f"""
+import os, signal, subprocess, sys
+child = subprocess.Popen(sys.argv[1:], process_group=0)
+signal.signal(signal.SIGTERM, lambda *_: os.{target}(child.pid, signal.SIGTERM))
+sys.exit(128 - status if (status := child.wait()) < 0 else status)
 """
-RUN = f"{sys.executable} program.py"
-LOOP = f"while :; do {RUN} job; sleep 60; done"
-FORWARD = """
-import signal, subprocess
-child = subprocess.Popen("./entry")
-signal.signal(signal.SIGTERM, lambda *_: child.terminate())
-child.wait()
-"""
-COMMANDS = {
-    "foreground": ["sh", "entry"],
-    "subshell": ["sh", "-c", f"({LOOP}) & {RUN} server & wait"],
-    "script": ["./entry"],
-    "init": [sys.executable, "-c", FORWARD],
+    return [sys.executable, "-S", "-c", code]
+
+
+A, B = step("a", 9), step("b", 2)
+"""The stop signal comes after 6 s, with the timers that a restart lets fire."""
+LOOP = f"while :; do {A}; {B}; sleep 600; done"
+WORKER = python("signal.signal(15, lambda *_: sys.exit()); time.sleep(600)")
+BACKEND = python("port = socket.create_server(('127.0.0.1', 3000)); time.sleep(600)")
+OBEYS = "signal.signal(15, lambda *_: (signal.signal(15, signal.SIG_DFL), signal.raise_signal(15)))"
+BOTH = ["a", "b"]
+FORMS = {
+    "loop": ([], f'"$@" & {LOOP}', BOTH, ""),
+    "group init": (init("killpg"), f'"$@" & {LOOP}', BOTH, ""),
+    "init": (init("kill"), f'"$@" & {LOOP}', BOTH, ""),
+    "background loop": ([], f'({LOOP}) & "$@" & wait', BOTH, ""),
+    "background script": ([], f'sh -c {shlex.quote(LOOP)} & "$@"', BOTH, ""),
+    "loop below the server": ([], f'({LOOP}) & exec "$@"', BOTH, ""),
+    "subshell": ([], f'"$@" & while :; do ({A}; sleep 1; {B}); sleep 600; done', BOTH, ""),
+    "pipeline": ([], f'"$@" & while :; do echo | while read x; do {A}; {B}; done; sleep 600; done', BOTH, ""),
+    "trap": ([], f'trap "trap \'\' TERM; kill $(jobs -p) \\$! \\$s; wait" TERM; "$@" & s=$!; {A} & wait', ["a"], ""),
+    "worker": ([], f'{WORKER} & "$@" & wait', [], ""),
+    "backend": ([], f'{BACKEND} & "$@" & wait', [], ""),
+    "own helper": ([], f'"$@" & while :; do ({step("x", 99)} & {A}; kill $!; wait); sleep 600; done', ["a"], ""),
+    "too long": (init("killpg"), f'"$@" & {step("a", 99)}; true', [], "stop_grace_s"),
+    "obeys": (init("killpg"), f'"$@" & while :; do {step("a", 9, OBEYS)}; sleep 600; done', [], "died of"),
+    "exits like Java": ([], f'"$@" & {step("a", 9, "signal.signal(15, lambda *_: os._exit(143))")}; :', [], "died of"),
+    "killed": ([], f'trap "kill -9 \\$! \\$s; exit 0" TERM; "$@" & s=$!; {A} & wait', [], "died of"),
+    "no sleep": ([], f'"$@" & while :; do {step("a", 4)}; done', ["a"] * 3, "never sleeps"),
 }
+QUICK = ("group init", "subshell", "obeys")
 
 
-@pytest.mark.parametrize("is_tcp", [True, False])
-@pytest.mark.parametrize("form", COMMANDS)
-def test_a_job_beside_the_server_keeps_its_grace_period(tmp_path: Path, form: str, is_tcp: bool) -> None:
-    (tmp_path / "program.py").write_text(PROGRAM)
-    (tmp_path / "entry").write_text(f"#!/bin/sh\n{RUN} server & {LOOP}\n")
-    (tmp_path / "entry").chmod(0o700)
-    spec, files = Process(name="site", command=COMMANDS[form]), [tmp_path / "server", tmp_path / "job"]
-    group = Group(spec, members=[spec])
-    tag = partial(process_table.set_tag, group.tag)
-    group.children.append(subprocess.Popen(spec.command, cwd=tmp_path, preexec_fn=tag))
-    try:
-        until(lambda: all(file.exists() and file.read_text() for file in files), "both programs")
-        (_, port), (job, _) = (map(int, file.read_text().split()) for file in files)
-        group._address = f"tcp:127.0.0.1:{port}" if is_tcp else "unix:/run/server.sock"
-        until(lambda: not group.signal_stop() and len(process_table.tagged(group.tag)) <= 1, "the server's end")
-        assert process_table.tagged(group.tag) == [job]
-        assert group._jobs == {job}
-    finally:
-        group.kill()
+@pytest.mark.parametrize("shell", ["sh", long("bash")])
+@pytest.mark.parametrize("form", [form if form in QUICK else long(form) for form in FORMS])
+def test_a_job_beside_the_server_ends_or_its_loss_is_reported(cell: DaemonCell, form: str, shell: str) -> None:
+    first, script, steps, alarm = FORMS[form]
+
+    def below_shell(kept):
+        server = kept.processes[0]
+        return replace(kept, processes=[replace(server, command=[*first, shell, "-c", script, shell, *server.command])])
+
+    begin(cell, change=below_shell)
+    cell.start_gateway()
+    ask(cell, "0")
+    pass_time(cell, 1)
+    assert restart(cell) == (409 if alarm else 200), crashes(cell)
+    assert [alarm in text for text in crashes(cell)] == [True] * bool(alarm)
+    assert (
+        ask(
+            cell, "open(os.environ['DATA'] + '/steps', 'a+').seek(0) or open(os.environ['DATA'] + '/steps').read()"
+        ).split()
+        == steps
+    )

@@ -1,0 +1,117 @@
+"""Finds the work that shells have in hand during a stop, and has the supervisor protect it (Z5).
+
+A *job* is a command of a shell, with all its descendants. It is none if it holds a server, is cron, only waits, or is a
+shell in the background. A shell that is no job is *busy* while one of its jobs has no handler for the stop signal.
+"""
+
+import signal
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+
+from exec_wrapper.adapters.container.server import listeners, unix_listeners
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, SHELLS, is_cron
+from exec_wrapper.adapters.daemons.signals import handles, ignores
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.http.process_table import ProcessInfo
+from exec_wrapper.adapters.supervisor import Protection, Supervisor
+
+_FIRST_TEMPORARY_PORT = 32768
+
+
+class Jobs:
+    """The jobs of one `Group`."""
+
+    def __init__(self, supervisor: Supervisor, stop_signal: int, address: str) -> None:
+        """`address` is that of a kept server, if the group has one."""
+        self._supervisor = supervisor
+        self._stop_signal = stop_signal
+        self._address = address
+        self.process_ids: set[int] = set()
+        self.busy_shells: set[int] = set()
+        self._servers: set[int] = set()
+        """The processes that have listened during this stop, and their ancestors."""
+        self._commands: dict[int, dict[bytes, int]] = defaultdict(dict)
+        """For each shell, the first process that has kept it busy with each command line."""
+        self._endless_shells: set[int] = set()
+
+    @property
+    def has_cut_loop(self) -> bool:
+        """Whether a shell has lost its protection because it repeats a command without a sleep."""
+        return bool(self._endless_shells)
+
+    def survey(self, found: dict[int, ProcessInfo]) -> bool:
+        """Bring all up to date, given the group's frozen processes. Return whether a shell has ceased to be busy."""
+        self._note_servers(found)
+        below: dict[int, list[int]] = defaultdict(list)
+        for pid, info in sorted(found.items()):
+            if info.name not in IDLE_PROGRAMS:
+                below[info.parent if info.parent in found else 0].append(pid)
+        parents, busy = list(below[0]), set[int]()
+        for parent in parents:
+            parents += below[parent]
+            for pid in below[parent]:
+                self._note_child(pid, found[pid])
+            if is_shell(parent) and parent not in self.process_ids and self._is_busy(parent, below[parent]):
+                busy.add(parent)
+        for pid in sorted(busy ^ self.busy_shells):
+            self._supervisor.protect(pid, Protection.SPARED if pid in busy else Protection.NONE)
+        released, self.busy_shells = self.busy_shells - busy, busy
+        return bool(released)
+
+    def _note_servers(self, found: dict[int, ProcessInfo]) -> None:
+        for holder in _listening(self._address, list(found)) if self._address else ():
+            pid = holder
+            while pid in found:
+                self._servers.add(pid)
+                pid = found[pid].parent
+
+    def _note_child(self, pid: int, info: ProcessInfo) -> None:
+        if pid in self.process_ids or pid in self._servers or is_cron([info.name]):
+            return
+        is_command = is_shell(info.parent)
+        if info.parent in self.process_ids or (is_command and not _is_background_shell(pid, info.parent)):
+            self.process_ids.add(pid)
+            self._supervisor.protect(pid, Protection.WATCHED if is_command else Protection.SPARED)
+
+    def _is_busy(self, shell: int, children: list[int]) -> bool:
+        if handles(shell, self._stop_signal) or shell in self._endless_shells:
+            return False
+        jobs = [pid for pid in children if pid in self.process_ids and not handles(pid, self._stop_signal)]
+        earlier = self._commands[shell]
+        for pid in jobs:
+            line = _command_line(pid)
+            if process_table.inspect(earlier.setdefault(line, pid)) is None and line != _command_line(shell):
+                self._endless_shells.add(shell)
+                return False
+        return bool(jobs)
+
+
+def is_shell(process_id: int) -> bool:
+    """A script that is run directly has its own name, so this goes by the executable."""
+    with suppress(OSError):
+        return Path(f"/proc/{process_id}/exe").readlink().name in {*SHELLS, "busybox"}
+    return False
+
+
+def _is_background_shell(process_id: int, parent: int) -> bool:
+    """What a shell starts with `&` ignores SIGINT. Source: POSIX, Shell Command Language, 2.12."""
+    return is_shell(process_id) and ignores(process_id, signal.SIGINT) and not ignores(parent, signal.SIGINT)
+
+
+def _listening(address: str, process_ids: list[int]) -> set[int]:
+    """Return those of the processes that listen on the server's address, or on a fixed TCP port."""
+    ports = listeners(process_ids)
+    found = {pid for port, holders in ports.items() if port < _FIRST_TEMPORARY_PORT for pid in holders}
+    if address.startswith("tcp:"):
+        return found | ports.get(int(address.rpartition(":")[2]), set())
+    rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines())
+    name = Path(address.removeprefix("unix:")).name  # The server may have another root.
+    sockets = unix_listeners() & {f"socket:[{row[6]}]" for row in rows if len(row) > 7 and Path(row[-1]).name == name}
+    return found | {pid for pid in process_ids if sockets.intersection(process_table.open_paths(pid).values())}
+
+
+def _command_line(process_id: int) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{process_id}/cmdline").read_bytes()
+    return b""
