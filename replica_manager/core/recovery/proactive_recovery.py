@@ -94,6 +94,8 @@ class ProactiveRecovery:
         self._unprepared_ms = 0
         self.rebuild_period_ms = 0
         """A resilient recovery costs about as much as a rebuild of the clean disks, so it is no more frequent (D12)."""
+        self._has_missed_server = True
+        """Whether a server, perhaps this one, has been away since the last recovery. It may have been mended."""
         self.last: dict[str, object] | None = None
         """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}
@@ -114,6 +116,10 @@ class ProactiveRecovery:
         sound = sum(not record.suspicion for role in (Role.ACTIVE, Role.PASSIVE) for record in cell.domains_in(role))
         is_whole = cell.has_all_roles and sound >= cell.mode.server_count * len(cell.mode.first_roles)
         return cell.recoveries.current is not None and is_whole
+
+    @property
+    def _has_all_servers(self) -> bool:
+        return len(self._cell.live_servers) == self._cell.mode.server_count
 
     # -- events ------------------------------------------------------------------------------------------------
 
@@ -151,6 +157,7 @@ class ProactiveRecovery:
             return
         self._rested_since_ms = now_ms
         self._updates = 0
+        self._has_missed_server = not self._has_all_servers
         self.last = data
         output.events.append(NamedEvent("recovery_incomplete" if effect.given_up else "recovery_complete", data))
 
@@ -158,6 +165,7 @@ class ProactiveRecovery:
 
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """Propose the next step, if any. Called only while this server is serving."""
+        self._has_missed_server |= not self._has_all_servers
         current = self._cell.recoveries.current
         is_lowest = self._server == min(self._cell.live_servers, default=-1)
         if current is None:
@@ -184,8 +192,8 @@ class ProactiveRecovery:
         rested_ms = now_ms - self._rested_since_ms
         # The last `debt` recoveries were incomplete, so repeat early, with exponential backoff. Without one of the
         # servers, the repetition would be incomplete too.
-        if 0 < debt <= FOLLOW_UPS_MAX and len(self._cell.live_servers) == self._cell.mode.server_count:
-            return rested_ms >= FOLLOW_UP_MS << (debt - 1)
+        if debt and self._has_all_servers and (debt <= FOLLOW_UPS_MAX or self._has_missed_server):
+            return rested_ms >= FOLLOW_UP_MS << (min(debt, FOLLOW_UPS_MAX) - 1)
         return 0 < settings.updates <= self._updates or 0 < settings.interval_ms <= rested_ms + self._earlier_ms
 
     def _maybe_begin(self, now_ms: int, output: CoreOutput) -> None:
