@@ -67,10 +67,11 @@ class Group:
         is_new = self._jobs.survey(found)
         busy = self._jobs.busy_shells
         working = sorted(pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS)
-        tops = deque(pid for pid in working if found[pid].parent not in found or found[pid].parent in busy)
+        passed = {pid for pid in busy if not handles(pid, self._stop_signal)}  # A trap stops its shell's children.
+        tops = deque(pid for pid in working if found[pid].parent not in found or found[pid].parent in passed)
         while tops:
             pid = tops.popleft()
-            if pid in self._signalled or pid in busy:
+            if pid in self._signalled or pid in busy or pid in self._jobs.of_cron:
                 continue
             is_job = self._is_job(pid) and not is_cron([found[pid].name])
             if not is_job or handles(pid, self._stop_signal):
@@ -88,7 +89,6 @@ class Group:
         number = own.get(pid, self._stop_signal)
         self._signalled.add(pid)
         if is_cron([name]):
-            self._signalled.update(process_table.descendants(pid))
             number = signal.SIGTERM
         elif self._is_daemon and not is_shell(pid):
             self._descendants.update(process_table.descendants(pid))

@@ -1,7 +1,7 @@
 """Finds the work that shells have in hand during a stop, and has the supervisor protect it (Z5).
 
 A *job* is a command of a shell, with all its descendants. It is none if it holds a server, is cron, only waits, or is a
-shell in the background. A shell that is no job is *busy* while one of its jobs has no handler for the stop signal.
+shell in the background. A shell that is no job is *busy* while it has a job, and gets the stop signal only later.
 """
 
 import signal
@@ -29,16 +29,18 @@ class Jobs:
         self._address = address
         self.process_ids: set[int] = set()
         self.busy_shells: set[int] = set()
+        self.of_cron: set[int] = set()
+        """The descendants of cron, which finish by themselves."""
         self._servers: set[int] = set()
         """The processes that have listened during this stop, and their ancestors."""
         self._commands: dict[int, dict[bytes, int]] = defaultdict(dict)
         """For each shell, the first process that has kept it busy with each command line."""
+        self._handlers: set[int] = set()
+        """The jobs that have had a handler for the stop signal."""
         self._endless_shells: set[int] = set()
-
-    @property
-    def has_cut_loop(self) -> bool:
-        """Whether a shell has lost its protection because it repeats a command without a sleep."""
-        return bool(self._endless_shells)
+        """Those that repeat a command without a sleep, and are therefore never busy again."""
+        self.has_cut_loop = False
+        """Whether one of those may lose the rest of its round."""
 
     def survey(self, found: dict[int, ProcessInfo]) -> bool:
         """Bring all up to date, given the group's frozen processes. Return whether a shell has ceased to be busy."""
@@ -50,12 +52,15 @@ class Jobs:
         parents, busy = list(below[0]), set[int]()
         for parent in parents:
             parents += below[parent]
+            if parent in self.of_cron or is_cron([found[parent].name]):
+                self.of_cron.update(below[parent])
+                continue
             for pid in below[parent]:
                 self._note_child(pid, found[pid])
             if is_shell(parent) and parent not in self.process_ids and self._is_busy(parent, below[parent]):
                 busy.add(parent)
         for pid in sorted(busy ^ self.busy_shells):
-            self._supervisor.protect(pid, Protection.SPARED if pid in busy else Protection.NONE)
+            self._supervisor.protect(pid, Protection.SHIELDED if pid in busy else Protection.NONE)
         released, self.busy_shells = self.busy_shells - busy, busy
         return bool(released)
 
@@ -70,21 +75,24 @@ class Jobs:
         if pid in self.process_ids or pid in self._servers or is_cron([info.name]):
             return
         is_command = is_shell(info.parent)
-        if info.parent in self.process_ids or (is_command and not _is_background_shell(pid, info.parent)):
+        is_background_shell = is_shell(pid) and _is_in_background(pid, info.parent)
+        if info.parent in self.process_ids or (is_command and not is_background_shell):
             self.process_ids.add(pid)
             self._supervisor.protect(pid, Protection.WATCHED if is_command else Protection.SPARED)
 
     def _is_busy(self, shell: int, children: list[int]) -> bool:
-        if handles(shell, self._stop_signal) or shell in self._endless_shells:
-            return False
-        jobs = [pid for pid in children if pid in self.process_ids and not handles(pid, self._stop_signal)]
-        earlier = self._commands[shell]
+        jobs = [pid for pid in children if pid in self.process_ids]
+        self._handlers.update(pid for pid in jobs if handles(pid, self._stop_signal))
+        has_trap = handles(shell, self._stop_signal)
+        if has_trap:  # That stops its workers, and what it has started in the background.
+            jobs = [pid for pid in jobs if pid not in self._handlers and not _is_in_background(pid, shell)]
         for pid in jobs:
             line = _command_line(pid)
-            if process_table.inspect(earlier.setdefault(line, pid)) is None and line != _command_line(shell):
+            earlier = self._commands[shell].setdefault(line, pid)
+            if process_table.inspect(earlier) is None and line != _command_line(shell):
                 self._endless_shells.add(shell)
-                return False
-        return bool(jobs)
+                self.has_cut_loop |= not has_trap and earlier not in self._handlers
+        return bool(jobs) and shell not in self._endless_shells
 
 
 def is_shell(process_id: int) -> bool:
@@ -94,9 +102,9 @@ def is_shell(process_id: int) -> bool:
     return False
 
 
-def _is_background_shell(process_id: int, parent: int) -> bool:
+def _is_in_background(process_id: int, parent: int) -> bool:
     """What a shell starts with `&` ignores SIGINT. Source: POSIX, Shell Command Language, 2.12."""
-    return is_shell(process_id) and ignores(process_id, signal.SIGINT) and not ignores(parent, signal.SIGINT)
+    return ignores(process_id, signal.SIGINT) and not ignores(parent, signal.SIGINT)
 
 
 def _listening(address: str, process_ids: list[int]) -> set[int]:

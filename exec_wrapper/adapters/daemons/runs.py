@@ -350,8 +350,9 @@ class Daemons:
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         detaches = bool(container and index is not None and container.spec.lasting[index].detaches)
         budget, skipped_ids = rules.first_budget(life), rules.skipped_ids(life, number - 1, len(self._known))
-        members = self._application if name == SERVER else ()
-        group = Group(spec, detaches, members, self._upkeep.description.http_address)
+        group = Group(spec, detaches)
+        if name == SERVER:
+            group = Group(spec, detaches, self._application, self._upkeep.description.http_address)
         try:
             self._kept[name] = KeptDaemon(self._upkeep, number, group, spawn, time_us, budget, skipped_ids)
         except StartFailed as error:

@@ -49,6 +49,8 @@ class Protection(IntEnum):
     """A signal for which it has no handler is held back, unless the adapter or a protected process has sent it."""
     WATCHED = 2
     """It is spared, and its death by a signal is reported."""
+    SHIELDED = 3
+    """It is spared even the signals for which it has a handler."""
 
 
 class Report(NamedTuple):

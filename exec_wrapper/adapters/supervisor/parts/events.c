@@ -84,7 +84,7 @@ static void on_stop(struct thread *one, int event, int signal) {
         return;
     case 0:
         if (signal == END_OF_CALL) is_held = on_end_of_call(one);
-        else one->signal = signal, note_signal(one, signal), screen_signal(one);
+        else one->signal = signal, screen_signal(one), note_signal(one, one->signal);
     }
     bool is_asking = one->id == asker && (one->is_rewound || (event == PTRACE_EVENT_SECCOMP && one->poll_phase));
     if (one->id == starting || is_asking || (one->id == turn && !is_held)) resume(one);

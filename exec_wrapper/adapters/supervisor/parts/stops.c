@@ -17,24 +17,22 @@ static bool is_protected(pid_t inner_id) {
     return one && one->protection;
 }
 
-static bool catches(const struct thread *one, int signal) {
-    const char *mask = strstr(text_of(one->status_file), "SigCgt:");
-    return mask && strtoull(mask + strlen("SigCgt:"), NULL, 16) >> (signal - 1) & 1;
-}
-
 /* Call this when a thread is about to get a signal. A sender outside the daemon's namespace has no id. */
 static void screen_signal(struct thread *one) {
     siginfo_t info;
     struct thread *first = find_thread(one->process);
     if (!first || ptrace(PTRACE_GETSIGINFO, one->id, 0, &info)) return;
     if (info.si_code != SI_USER && info.si_code != SI_TKILL) return;
+    bool is_stop = one->signal == SIGTERM || one->signal == SIGINT || one->signal == SIGQUIT;
     if (!info.si_pid) {
         first->given_signal = one->signal;
+    } else if (is_stop && one->signal == first->given_signal && info.si_pid != first->inner_id) {
+        one->signal = 0; /* Many programs take a second one for the order to exit at once. */
     } else if (!first->protection || one->signal == SIGPIPE || one->signal == SIGCONT) {
         return;
     } else if (is_protected(info.si_pid)) { /* A job may end its own helpers. */
-        if (info.si_pid != first->inner_id && !first->given_signal) first->protection = SPARED;
-    } else if (catches(one, one->signal)) {
+        if (first->protection == WATCHED && info.si_pid != first->inner_id && !first->given_signal) first->protection = SPARED;
+    } else if (first->protection != SHIELDED && catches(one, one->signal)) {
         first->given_signal = one->signal;
         first->protection = WATCHED;
     } else {

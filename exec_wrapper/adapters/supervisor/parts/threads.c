@@ -37,7 +37,7 @@ struct thread {
     char *sets;           /* those that it has given to select() */
     uint64_t poll_mark;
     int call_file, runs_file, stat_file;
-    enum protection { UNPROTECTED, SPARED, WATCHED } protection; /* these three are for stops.c */
+    enum protection { UNPROTECTED, SPARED, WATCHED, SHIELDED } protection; /* these three are for stops.c */
     int given_signal;     /* the last that its process has got from the adapter or, if protected, from a stranger */
     int deferred_signal;
     struct program program; /* in the first thread of a process */
@@ -92,6 +92,11 @@ static long number_in(const char *text, const char *name) {
     char *rest = strstr(text, name);
     for (rest = rest ? rest + strlen(name) : ""; *rest == '\t';) number = strtol(rest, &rest, 10);
     return number;
+}
+
+static bool catches(const struct thread *one, int signal) {
+    const char *mask = strstr(text_of(one->status_file), "SigCgt:");
+    return mask && strtoull(mask + strlen("SigCgt:"), NULL, 16) >> (signal - 1) & 1;
 }
 
 static struct thread *find_thread(pid_t id) {

@@ -129,11 +129,7 @@ static void end_wait(struct thread *one, long result) {
 /* After a handler, the next call from the same place is a new wait. */
 static void note_signal(struct thread *one, int signal) {
     if (one->is_rewound) interrupt_poll(one);
-    int file = one->is_restarting ? open_of(one->id, "status") : -1;
-    if (file < 0) return;
-    const char *caught = strstr(text_of(file), "SigCgt:");
-    one->is_restarting = !caught || !(strtoull(caught + strlen("SigCgt:"), NULL, 16) >> (signal - 1) & 1);
-    close(file);
+    if (one->is_restarting && signal) one->is_restarting = !catches(one, signal);
 }
 
 static void expire(struct thread *one) {

@@ -32,12 +32,14 @@ sys.exit(128 - status if (status := child.wait()) < 0 else status)
     return [sys.executable, "-S", "-c", code]
 
 
-A, B = step("a", 9), step("b", 2)
-"""The stop signal comes after 6 s, with the timers that a restart lets fire."""
+A, B = step("a", 7), step("b", 1)
+"""The stop signal comes after a second."""
 LOOP = f"while :; do {A}; {B}; sleep 600; done"
 WORKER = python("signal.signal(15, lambda *_: sys.exit()); time.sleep(600)")
 BACKEND = python("port = socket.create_server(('127.0.0.1', 3000)); time.sleep(600)")
 OBEYS = "signal.signal(15, lambda *_: (signal.signal(15, signal.SIG_DFL), signal.raise_signal(15)))"
+ONCE = "signal.signal(15, lambda *_: signal.signal(15, signal.SIG_DFL))"
+CRON = python("import subprocess; open('/proc/self/comm', 'w').write('crond'); subprocess.run(sys.argv[1:])")
 BOTH = ["a", "b"]
 FORMS = {
     "loop": ([], f'"$@" & {LOOP}', BOTH, ""),
@@ -49,6 +51,11 @@ FORMS = {
     "subshell": ([], f'"$@" & while :; do ({A}; sleep 1; {B}); sleep 600; done', BOTH, ""),
     "pipeline": ([], f'"$@" & while :; do echo | while read x; do {A}; {B}; done; sleep 600; done', BOTH, ""),
     "trap": ([], f'trap "trap \'\' TERM; kill $(jobs -p) \\$! \\$s; wait" TERM; "$@" & s=$!; {A} & wait', ["a"], ""),
+    "loop with a trap": (init("killpg"), f'trap "exit 0" TERM; "$@" & {LOOP}', BOTH, ""),
+    "step with a handler": ([], f'"$@" & while :; do {WORKER}; {B}; sleep 600; done', ["b"], ""),
+    "restarted worker": ([], f'"$@" & while :; do {WORKER}; done', [], ""),
+    "one signal": (init("killpg"), f'"$@" & {step("b", 9, ONCE)} & {step("a", 7)}; :', BOTH, ""),
+    "cron": ([], f'{CRON} sh -c {shlex.quote(step("a", 9, OBEYS) + "; :")} & "$@"', ["a"], ""),
     "worker": ([], f'{WORKER} & "$@" & wait', [], ""),
     "backend": ([], f'{BACKEND} & "$@" & wait', [], ""),
     "own helper": ([], f'"$@" & while :; do ({step("x", 99)} & {A}; kill $!; wait); sleep 600; done', ["a"], ""),
@@ -76,9 +83,4 @@ def test_a_job_beside_the_server_ends_or_its_loss_is_reported(cell: DaemonCell, 
     pass_time(cell, 1)
     assert restart(cell) == (409 if alarm else 200), crashes(cell)
     assert [alarm in text for text in crashes(cell)] == [True] * bool(alarm)
-    assert (
-        ask(
-            cell, "open(os.environ['DATA'] + '/steps', 'a+').seek(0) or open(os.environ['DATA'] + '/steps').read()"
-        ).split()
-        == steps
-    )
+    assert ask(cell, "(file := open(os.environ['DATA'] + '/steps', 'a+')).seek(0) or file.read().split()") == steps
