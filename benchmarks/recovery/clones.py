@@ -3,8 +3,10 @@
     python -m benchmarks.recovery.clones --directory DIRECTORY_ON_XFS --sizes-mib 20 200 -- postgresql mariadb state
 
 At each size, the cell first recovers with clean disks switched off. It then builds them, a client overwrites a quarter
-of the data, and the cell recovers twice and repairs once. CPU time is that of the whole cell. The disk figure is half
+of the data, and the cell recovers twice and masks a lie. CPU time is that of the whole cell. The disk figure is half
 of the peak use of the file system, which must hold nothing else, from the overwriting on.
+
+Mount XFS with `allocsize=64k`. Otherwise it counts space that it has set aside for growing files, and frees on demand.
 """
 
 import argparse
@@ -14,7 +16,6 @@ import os
 import platform
 import re
 import shutil
-import signal
 import struct
 import sys
 import time
@@ -33,8 +34,8 @@ from benchmarks.harness.run_directory import measuring_in
 from benchmarks.recovery.disk import KINDS, PIECES_PER_MIB, Kind, command_of, repeating
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from benchmarks.recovery.targets import MIB
-from benchmarks.sql.cell import first_process
 from benchmarks.stores.cells import STORES, Place, Store
+from replica_manager.admin.drills import run_drill
 from replica_manager.config.schema import RecoverySection, UpdatesSection
 from replica_manager.deploy.machine.cell import config_text, ignore, wait_until
 from replica_manager.server.domains.disks import DomainStorage
@@ -117,10 +118,10 @@ def _measure(store: Store, kind: Kind, pieces: int, costs: Costs, directory: Pat
         with costs.step("recovery"):
             run_recovery(cell, ignore)
         _settle(cell)
-        with costs.step("repair"):
-            newest = cell.newest_events()
-            os.killpg(os.getpgid(first_process(cell, cell.domain(1, "active"))), signal.SIGKILL)
-            wait_until(lambda: cell.events_since(newest, ["repaired"]), "the repair", PATIENCE_S)
+        drill = run_drill(cell.config, "lie")
+        if not drill.is_masked or drill.restored_ms is None:
+            raise LoadFailed(f"the lie was not masked: {drill.problems}")
+        costs.figures["lie_to_redundancy_s"] = round(drill.restored_ms / 1000, 1)
         wait_until_at_rest(cell)
     if len(set(cell.checkpoint()["digests"].values())) != 1:
         raise LoadFailed("the states of the replicas differ")
@@ -148,7 +149,7 @@ def measure(name: str, directory: Path, images: Path, sizes_mib: list[int]) -> d
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("stores", nargs="+", choices=["postgresql", "mariadb", "state", "redis", "sql"])
+    parser.add_argument("stores", nargs="+", choices=["postgresql", "mariadb", "state", "redis"])
     parser.add_argument("--directory", type=Path, default=data_directory() / "bench/clones")
     parser.add_argument("--images", type=Path, default=data_directory() / "images")
     parser.add_argument("--sizes-mib", type=int, nargs="+", default=[20, 200], help="ascending, from 20")

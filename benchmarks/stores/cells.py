@@ -78,6 +78,7 @@ class Store(NamedTuple):
 
 def _start(place: Place, document: dict[str, Any]) -> MeasuredCell:
     document["updates"] = {"refresh_updates_max": place.refresh_updates, "applied_timeout_ms": _APPLIED_TIMEOUT_MS}
+    document["drills"] = {"enabled": True}
     cell = MeasuredCell(replace_cell(place.directory, HEADER + config_text(document), place.report))
     place.stack.enter_context(cell.running()).wait_until_whole()
     return cell
