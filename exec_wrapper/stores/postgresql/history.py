@@ -69,6 +69,10 @@ class History:
         """Forget the earlier marks."""
         self._session.query("DELETE FROM spare_capture.history WHERE mark < %s", [int(mark.split()[0])])
 
+    def shrink(self) -> None:
+        """Give back the space of what is forgotten. An ordinary vacuum cannot, because the latest mark comes last."""
+        self._session.query("VACUUM FULL spare_capture.history")
+
     def clear(self) -> None:
         """Forget all marks. Call this outside a transaction, before a change that the history cannot describe."""
         if self.number:

@@ -192,6 +192,7 @@ class PostgreSqlStore(BaseStore[Session]):
         """See `ClosableStore`. A vacuum moves no row. Nothing is analyzed, as on any replica."""
         self._drop_dead_rows(0)
         with self._connection.errors():
+            self._history.shrink()
             statements = due_vacuums(self._session.query, analyzes=False)
             self._session.query("SET default_transaction_read_only = on")  # A BRIN index may call a function.
             for statement in statements:
