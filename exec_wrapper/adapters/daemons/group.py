@@ -9,6 +9,7 @@ from exec_wrapper.adapters.daemons.jobs import Jobs, is_shell
 from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
 from exec_wrapper.adapters.daemons.signals import handles, signal_first_thread
 from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.http.process_table import ProcessInfo
 from exec_wrapper.adapters.supervisor import Protection, Supervisor
 from exec_wrapper.protocol.description import Process
 
@@ -64,7 +65,7 @@ class Group:
         gets it only once it has a handler, and a shell only once it is not busy. See `jobs`.
         """
         found = process_table.inspect_all(process_table.tagged(self.tag))
-        is_new = self._jobs.survey(found)
+        reached = self._jobs.survey(found)
         busy = self._jobs.busy_shells
         working = sorted(pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS)
         passed = {pid for pid in busy if not handles(pid, self._stop_signal)}  # A trap stops its shell's children.
@@ -76,10 +77,17 @@ class Group:
             is_job = self._is_job(pid) and not is_cron([found[pid].name])
             if not is_job or handles(pid, self._stop_signal):
                 self._signal(pid, found[pid].name, is_job)
-                is_new = True
+                reached.add(pid)
             elif is_shell(pid):  # A script may finish its steps, but a worker that it runs must stop.
                 tops += (child for child in working if found[child].parent == pid)
-        return is_new
+        self._wake_shells(reached, found)
+        return bool(reached)
+
+    def _wake_shells(self, reached: set[int], found: dict[int, ProcessInfo]) -> None:
+        """End the `sleep` of each shell that has just got the signal, because its trap would wait for that."""
+        for pid, (name, parent) in sorted(found.items()):
+            if name == "sleep" and parent in reached and is_shell(parent) and handles(parent, self._stop_signal):
+                signal_first_thread(pid, signal.SIGTERM)
 
     def _is_job(self, pid: int) -> bool:
         return pid in self._jobs.process_ids or pid in self._descendants

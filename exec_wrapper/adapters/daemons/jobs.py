@@ -42,8 +42,8 @@ class Jobs:
         self.has_cut_loop = False
         """Whether one of those may lose the rest of its round."""
 
-    def survey(self, found: dict[int, ProcessInfo]) -> bool:
-        """Bring all up to date, given the group's frozen processes. Return whether a shell has ceased to be busy."""
+    def survey(self, found: dict[int, ProcessInfo]) -> set[int]:
+        """Bring all up to date, given the group's frozen processes. Return the shells that have ceased to be busy."""
         self._note_servers(found)
         below: dict[int, list[int]] = defaultdict(list)
         for pid, info in sorted(found.items()):
@@ -62,7 +62,7 @@ class Jobs:
         for pid in sorted(busy ^ self.busy_shells):
             self._supervisor.protect(pid, Protection.SHIELDED if pid in busy else Protection.NONE)
         released, self.busy_shells = self.busy_shells - busy, busy
-        return bool(released)
+        return released
 
     def _note_servers(self, found: dict[int, ProcessInfo]) -> None:
         for holder in _listening(self._address, list(found)) if self._address else ():

@@ -39,7 +39,7 @@ WORKER = python("signal.signal(15, lambda *_: sys.exit()); time.sleep(600)")
 BACKEND = python("port = socket.create_server(('127.0.0.1', 3000)); time.sleep(600)")
 OBEYS = "signal.signal(15, lambda *_: (signal.signal(15, signal.SIG_DFL), signal.raise_signal(15)))"
 ONCE = "signal.signal(15, lambda *_: signal.signal(15, signal.SIG_DFL))"
-CRON = python("import subprocess; open('/proc/self/comm', 'w').write('crond'); subprocess.run(sys.argv[1:])")
+CRON = python("import ctypes, subprocess; ctypes.CDLL(None).prctl(15, b'crond'); subprocess.run(sys.argv[1:])")
 BOTH = ["a", "b"]
 FORMS = {
     "loop": ([], f'"$@" & {LOOP}', BOTH, ""),
@@ -52,6 +52,7 @@ FORMS = {
     "pipeline": ([], f'"$@" & while :; do echo | while read x; do {A}; {B}; done; sleep 600; done', BOTH, ""),
     "trap": ([], f'trap "trap \'\' TERM; kill $(jobs -p) \\$! \\$s; wait" TERM; "$@" & s=$!; {A} & wait', ["a"], ""),
     "loop with a trap": (init("killpg"), f'trap "exit 0" TERM; "$@" & {LOOP}', BOTH, ""),
+    "sleep with a trap": ([], '"$@" & trap "kill $!; exit 0" TERM; while :; do sleep 600; done', [], ""),
     "step with a handler": ([], f'"$@" & while :; do {WORKER}; {B}; sleep 600; done', ["b"], ""),
     "restarted worker": ([], f'"$@" & while :; do {WORKER}; done', [], ""),
     "one signal": (init("killpg"), f'"$@" & {step("b", 9, ONCE)} & {step("a", 7)}; :', BOTH, ""),
