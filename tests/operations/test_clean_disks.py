@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,8 @@ def count(cell: LiveCell, kind: str) -> int:
     return len(cell.events(kind))
 
 
-def started(make_cell: Callable[..., LiveCell], **options: str) -> LiveCell:
-    cell = make_cell(service=MARKED, rest=SETTINGS, **options)
+def started(make_cell: Callable[..., LiveCell], rest: str = "", **options: str) -> LiveCell:
+    cell = make_cell(service=MARKED, rest=SETTINGS + rest, **options)
     cell.ok("cell", "up")
     cell.wait("version 7", lambda: all(cell.ask(one)["version"]["cell"] >= 7 for one in (0, 1)))
     cell.put_and_get(b"kept", VALUE)
@@ -51,6 +52,21 @@ def test_nothing_on_an_active_disk_reaches_a_fresh_domain(make_cell: Callable[..
     assert (convicted(cell), count(cell, "filling_began")) == ({"s1.g1"}, 0)
     assert count(cell, "domain_cloned") >= 3
     assert not [disk for disk in cell.paths.state_dir.glob("s?/*/*/lie") if "s1.g1" not in disk.parent.name]
+
+
+@pytest.mark.long
+def test_updaters_run_during_and_after_a_drill(make_cell: Callable[..., LiveCell]) -> None:
+    cell = started(make_cell, "[drills]\nenabled = true\n", cell='restart = "never"')
+    with ThreadPoolExecutor() as pool:
+        drill = pool.submit(cell.ok, "drill", "lie", "--yes")
+        while not drill.done():
+            cell.put_and_get()
+        drill.result()
+    earlier = count(cell, "clean_disk_updated")
+    for number in range(25):
+        cell.put_and_get(b"%d" % number)
+    cell.wait("the updaters", lambda: count(cell, "clean_disk_updated") >= earlier + 4)
+    assert not cell.events("internal_error", "clean_disk_discarded")
 
 
 @pytest.mark.long

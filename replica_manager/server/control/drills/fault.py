@@ -37,6 +37,8 @@ class Fault:
         self._state = state
         self._objection = objection
         self._domain = DomainId(state.domain)
+        self._pass_on = server.domains.on_frames
+        """The usual receiver of frames. It is not the core, which must not see those of an updater."""
         self._armed_s = self._injected_s = 0.0
         self._passed_count = 0
         self._is_frozen = False
@@ -74,7 +76,7 @@ class Fault:
 
     def disarm(self) -> None:
         """Tell no lie from now on."""
-        self._server.domains.on_frames = self._server.on_domain_frames
+        self._server.domains.on_frames = self._pass_on
 
     async def withdraw(self) -> None:
         """Disarm a lie, and let a frozen domain run again unless the core has suspended or retired it meanwhile."""
@@ -88,7 +90,7 @@ class Fault:
     def _on_frames(self, domain: DomainId, frames: Sequence[FromWrapper]) -> None:
         if domain == self._domain:
             frames = [self._maybe_falsify(frame) if isinstance(frame, Executed) else frame for frame in frames]
-        self._server.on_domain_frames(domain, frames)
+        self._pass_on(domain, frames)
 
     def _maybe_falsify(self, frame: Executed) -> Executed:
         core = self._server.core
