@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT
+from replica_manager.core.cell.state_points import REBUILD
 from replica_manager.core.execution.power import Power
 from replica_manager.core.manager import ManagerCore
 from replica_manager.hypervisor.interface import HypervisorError
@@ -51,7 +52,7 @@ _CONSEQUENCES = frozenset((
 ))  # fmt: skip
 """The events that any masked fault causes. Those that mean it was not masked, such as `not_serving`, are not listed."""
 IDLE_S = 0.25
-"""A cell that has ordered no request for this long gets a probe."""
+"""A cell that has ordered no request for this long gets a probe. It must fit between two runs of a kept server."""
 PAUSE_FACTOR, PAUSE_S_MAX = 4, 10.0
 """After a probe, the pause is this multiple of its response time, so that probes do not saturate a slow service."""
 
@@ -300,10 +301,9 @@ def probe_request(path: str, image_directory: Path) -> bytes:
 async def probe_while_idle(server: ReplicaServer, request: bytes, on_probe: Callable[[], None]) -> None:
     """Send `request`, one at a time, whenever no client of any server has sent one. Runs until cancelled."""
     client: ClientId | None = None
-    pause_s = 0.0
     for number in itertools.count(1):
         newest_us = server.core.cell.last_timestamp_us
-        await asyncio.sleep(max(IDLE_S, pause_s))
+        await asyncio.sleep(IDLE_S)
         if server.core.cell.last_timestamp_us != newest_us or server.core.has_open_request:
             continue
         sink, sent_s = OneRequest(), time.monotonic()
@@ -314,8 +314,8 @@ async def probe_while_idle(server: ReplicaServer, request: bytes, on_probe: Call
             server.submit(sink, Submission(client, number, request))
             outcome, _ = await sink.answered
             on_probe()
-            pause_s = min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - sent_s))
             client = None if outcome is Outcome.UNKNOWN_CLIENT else client
+            await asyncio.sleep(min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - sent_s)) - IDLE_S)
 
 
 # -- whether the cell can afford a drill, and whether anything else has failed, as far as this server knows ----
@@ -334,7 +334,9 @@ def require_ready(core: ManagerCore, health: Health, order: DrillOrder) -> None:
     if mode.is_baseline:
         how = "restarts the server of a faulty domain" if mode.is_voting else "does not vote, and restarts servers"
         raise RequestRefused("refused", f'mode = "{mode.name}" cannot mask the fault: it {how}', 'use mode = "spare"')
-    gap = redundancy_gap(core, health) or ("a checkpoint or export is in progress" if core.cell.open_point else "")
+    point = core.cell.state_point
+    is_busy = point is not None and point.kind != REBUILD  # The cell begins a rebuild by itself, and repeats it.
+    gap = redundancy_gap(core, health) or ("a checkpoint or export is in progress" if is_busy else "")
     if gap:
         raise RequestRefused("not_ready", f"a drill needs full redundancy, but {gap}", "see `spare status`")
     if record is None:

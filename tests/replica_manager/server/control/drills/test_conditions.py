@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import CHECKPOINT, REBUILD, StatePoint
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillOrder
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
@@ -38,6 +39,15 @@ def test_a_cell_that_is_not_at_rest_refuses(disturb: Callable[[CellState], objec
     require_ready(core, HEALTHY, ORDER)
     disturb(core.cell)
     with pytest.raises(RequestRefused, match=reason):
+        require_ready(core, HEALTHY, ORDER)
+
+
+def test_a_checkpoint_refuses_but_a_rebuild_of_clean_disks_does_not() -> None:
+    core = new_core(core_settings(0, 1), 0)
+    core.cell.state_point = StatePoint(1, REBUILD, ())
+    require_ready(core, HEALTHY, ORDER)
+    core.cell.state_point = StatePoint(1, CHECKPOINT, ())
+    with pytest.raises(RequestRefused, match="a checkpoint"):
         require_ready(core, HEALTHY, ORDER)
 
 
