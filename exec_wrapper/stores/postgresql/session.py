@@ -38,6 +38,9 @@ _logger = logging.getLogger(__name__)
 
 DATABASE_COMMENT = "default administrative connection database"
 """The comment that `initdb` gives the database."""
+ROW_HEADER_BYTES = 28
+_MEASURED_BYTES_MAX = 4 * REORDERED_TABLE_BYTES_MAX
+"""Up to this size on disk, a table may be small without its dead rows, even after an update of every row."""
 
 _TEXT_SETTINGS = (
     "SET search_path = pg_catalog, pg_temp",
@@ -427,8 +430,7 @@ class Session:
     def reorder(self, name: str) -> None:
         """Rewrite a small table in canonical order. This also makes planner statistics equal on all replicas."""
         table = self._table(name)
-        is_large = self.query(f"SELECT pg_table_size({table.oid})")[0][0] > REORDERED_TABLE_BYTES_MAX
-        if is_large or (table.is_referenced and not table.key_index):
+        if (table.is_referenced and not table.key_index) or self._is_large(name):
             return
         with self.transaction():
             # Autovacuum may hold a lock on the table while it waits for the row in pg_class that a suspension changes.
@@ -442,6 +444,17 @@ class Session:
                         self._guard(name)
                         for batch in batches(rows) if self._attempt("TRUNCATE ONLY " + name) else ():
                             self.insert(name, batch)
+
+    def _is_large(self, name: str) -> bool:
+        """Judge a table by its live rows, because each replica has other dead ones."""
+        table = self._table(name)
+        file_bytes = self.query(f"SELECT pg_table_size({table.oid})")[0][0]
+        if not REORDERED_TABLE_BYTES_MAX < file_bytes <= _MEASURED_BYTES_MAX:
+            return bool(file_bytes > REORDERED_TABLE_BYTES_MAX)
+        sizes = "".join(f" + coalesce(pg_column_size(t.{column}), 0)" for column in table.columns)
+        with self._reading(name):
+            live_bytes = self.query(f"SELECT coalesce(sum({ROW_HEADER_BYTES}{sizes}), 0) FROM ONLY {name} t")[0][0]
+        return bool(live_bytes > REORDERED_TABLE_BYTES_MAX)
 
     def rebuild_indexes(self, tables: Container[int] | None = None) -> None:
         """Rebuild the indexes that call functions, which may read tables that were loaded after their own."""

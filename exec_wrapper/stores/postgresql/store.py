@@ -37,7 +37,7 @@ from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE, locale_of_sche
 from exec_wrapper.stores.postgresql.migration import Migration, guess_plan, is_migration, migrate
 from exec_wrapper.stores.postgresql.rows import Effect, RowCapture, row_records, sequence_records
 from exec_wrapper.stores.postgresql.schema import print_schema, require_restorable, reveal_own_objects
-from exec_wrapper.stores.postgresql.session import Session, is_operating_error, pin_settings
+from exec_wrapper.stores.postgresql.session import ROW_HEADER_BYTES, Session, is_operating_error, pin_settings
 from exec_wrapper.stores.postgresql.vacuum import due_vacuums
 from exec_wrapper.stores.sql_records import (
     REORDERED_TABLE_BYTES_MAX,
@@ -56,7 +56,6 @@ _RELOADS_MAX = 4
 """How often a new schema is printed and loaded again until its text stays the same. Usually once is enough."""
 _DEAD_BYTES_MAX = REORDERED_TABLE_BYTES_MAX // 16
 """Updates rewrite a small table when they have deleted this much. Its dead rows would otherwise make it a large one."""
-_ROW_HEADER_BYTES = 28
 _DELETE = pack_fields([b"delete"])
 
 
@@ -185,7 +184,7 @@ class PostgreSqlStore(BaseStore[Session]):
         for record in unpack_fields(update):
             if record.startswith(_DELETE):
                 _, name, *rows = unpack_fields(record)
-                self._dead_bytes[name.decode()] += sum(map(len, rows)) + _ROW_HEADER_BYTES * len(rows)
+                self._dead_bytes[name.decode()] += sum(map(len, rows)) + ROW_HEADER_BYTES * len(rows)
         self._drop_dead_rows(_DEAD_BYTES_MAX)
 
     def tidy(self) -> None:
