@@ -173,6 +173,7 @@ STATE_OUTVOTED = _reason("damaged: state at {point}", "its state at position {po
 BOOT_FAILED = _reason("it could not be booted: {text}")
 WRAPPER_ERROR = _reason("the wrapper gave up: {text}", "its wrapper reported a fatal error: {text}")
 DISK_DELETED = _reason("its disk is deleted", "its disk was deleted")
+DISK_EMPTY = _reason("the service has kept no state on the disk")
 DISK_BEHIND_LOG = _reason(
     "its disk lacks numbers that the log here does not hold",
     "its disk is older than the oldest entry in its server's log",

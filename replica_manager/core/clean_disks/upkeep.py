@@ -13,6 +13,7 @@ Source: docs/internals/rules/clean-disks.md.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
@@ -40,6 +41,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import (
     DAMAGED_PREFIX,
+    DISK_EMPTY,
     DISSENT,
     PROVEN_FAULTY,
     PROVEN_FAULTY_PREFIX,
@@ -50,6 +52,8 @@ from replica_manager.protocol.reasons import (
 ORDER_AGAIN_MS = 2_000
 OVERDUE_FACTOR = 2
 """At this multiple of the age at which it is due, a disk raises the alarm."""
+EMPTY_STARTS_MAX = 2
+"""After this many starts in a row on an empty disk, the cause is no damage: the service keeps its state elsewhere."""
 _OUTVOTED = re.compile(PROVEN_FAULTY.format(reason=STATE_DIFFERS.format(point=r"\d+")))
 _FIRST_TOKEN = 1 << 60
 """Above the token of every operator's command."""
@@ -112,6 +116,8 @@ class CleanDisks:
         self._due_before = 0
         """The disks with an earlier snapshot are due, because of a resilient recovery."""
         self._overdue: set[str] = set()
+        self._empty_starts: Counter[str] = Counter()
+        """By image."""
 
     # -- queries -----------------------------------------------------------------------------------------------
 
@@ -125,7 +131,8 @@ class CleanDisks:
         """Whether this server should have clean disks."""
         bytes_min = self.settings.state_bytes_min
         is_large = bool(self.stock.disks) or self._guessed_bytes >= bytes_min
-        return bytes_min > 0 and is_large and has_clones(self._cell)
+        are_useful = all(self._empty_starts[image] < EMPTY_STARTS_MAX for image in self._images().values())
+        return bytes_min > 0 and is_large and are_useful and has_clones(self._cell)
 
     @property
     def is_rebuilding(self) -> bool:
@@ -199,6 +206,7 @@ class CleanDisks:
         disk = job.disk._replace(cursor=job.disk.limit)
         if isinstance(job, Update):
             if self.stock.find(disk.origin) is not None:
+                del self._empty_starts[disk.image]
                 self.stock.put(disk)
                 self._emit("clean_disk_updated", directory=disk.directory, cursor=disk.cursor)
             return
@@ -216,8 +224,14 @@ class CleanDisks:
         assert job is not None, "no updater is running"
         if isinstance(job, Update):
             self.stock.discard(job.disk.origin, reason)
+            self._note_failed_start(job.disk, reason)
         else:
             self._give_up(reason)
+
+    def _note_failed_start(self, disk: CleanDisk, reason: str) -> None:
+        self._empty_starts[disk.image] += reason == DISK_EMPTY
+        if self._empty_starts[disk.image] >= EMPTY_STARTS_MAX:
+            self._distrust(DISK_EMPTY)
 
     def _give_up(self, reason: str) -> None:
         self._rebuild = None
@@ -237,6 +251,7 @@ class CleanDisks:
             return
         self._emit("domain_cloned", domain=domain, directory=disk.directory, cursor=disk.cursor)
         self._backoff_ms = self.settings.backoff_ms
+        del self._empty_starts[disk.image]
         self._wants_scrub |= self.stock.has_had_fault(disk.origin)
 
     def take_scrub(self) -> bool:
@@ -250,6 +265,7 @@ class CleanDisks:
         fresh = self._need.fresh
         if fresh is not None and fresh.name == domain and fresh.clean_disk is not None:
             self.stock.discard(fresh.clean_disk.origin, f"its clone {domain} has failed: {reason}")
+            self._note_failed_start(fresh.clean_disk, reason)
         else:
             self.stock.note_fault(domain)
 

@@ -19,6 +19,7 @@ from exec_wrapper.protocol.wire import (
 )
 from replica_manager.core.clean_disk_records import CleanDisk
 from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
+from replica_manager.protocol.reasons import DISK_EMPTY
 from replica_manager.records.archive.segment import Segment
 from replica_manager.server.clean_disks.snapshot import StoredSnapshot
 from replica_manager.server.domains.clean_disk_files import CleanDiskError
@@ -48,6 +49,8 @@ class Feeding:
 
     async def catch_up(self, disk: CleanDisk, cursor: int, updates: UpdateArchive, end: int, bytes_max: int) -> None:
         """Apply the updates before `end` to a domain on `disk` or its copy, whose Hello had `cursor`."""
+        if cursor <= 1 < disk.cursor:
+            raise CleanDiskError(DISK_EMPTY)
         if not disk.cursor <= cursor <= min(disk.limit, end):
             raise CleanDiskError(f"its cursor is {cursor}, but it was synced at {disk.cursor}")
         while cursor < end:

@@ -24,7 +24,7 @@ from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.repair import Booting
 from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.settings import RepairSettings
-from replica_manager.protocol.reasons import TOO_FEW_LEFT
+from replica_manager.protocol.reasons import DISK_EMPTY, TOO_FEW_LEFT
 from replica_manager.protocol.roles import Role
 
 DAY_MS = 86_400_000
@@ -207,4 +207,18 @@ def test_a_guess_that_was_too_large_does_not_hide_a_later_snapshot() -> None:
     server.disks.on_frame(StateSet(11), 99, CoreOutput())
     assert not server.disks.is_wanted
     server.disks.note_size(100)
+    assert server.disks.is_wanted
+
+
+@pytest.mark.parametrize("reason", [DISK_EMPTY, "it has crashed"])
+def test_a_server_does_without_disks_on_which_the_service_keeps_nothing(reason: str) -> None:
+    server = Server(FIRST._replace(cursor=7, limit=7), SECOND)
+    server.tick()
+    server.disks.on_failed(reason)
+    assert (server.disks.disks, server.disks.is_wanted) == ([SECOND], True)
+    server.retire("s0.g2")
+    server.tick()
+    server.disks.on_gone(server.need.fresh.name, reason)
+    assert server.disks.is_wanted == (reason != DISK_EMPTY)
+    server.cell.roll_outs.settled[0] = "another"
     assert server.disks.is_wanted
