@@ -5,6 +5,7 @@ the reads of an adapter with several lanes. Any thread of the adapter may send a
 """
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -13,7 +14,7 @@ from contextlib import closing, suppress
 from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted, UpdateNotApplied
 from exec_wrapper.inbox import Inbox
 from exec_wrapper.lane_pool import LanePool
-from exec_wrapper.links import Channel, Link
+from exec_wrapper.links import Channel, Link, VirtioLink
 from exec_wrapper.protocol.framing import bounded_text, encode_frame
 from exec_wrapper.protocol.wire import Failed, Hello, Notice, WrapperHello
 from exec_wrapper.service_adapter import ServiceAdapter
@@ -51,7 +52,11 @@ class HostLink:
         """
         self._on_idle = on_idle
         self._link = link
-        self._session = Session(adapter, image, self._wait_for_input, self._start_stream, use_lanes=True)
+        # A virtual machine is switched off with its cache, and a clean shutdown does not sync every file.
+        flush_disk = os.sync if isinstance(link, VirtioLink) else lambda: None
+        self._session = Session(
+            adapter, image, self._wait_for_input, self._start_stream, use_lanes=True, flush_disk=flush_disk
+        )
         self._pool = LanePool(self._session, self._write) if self._session.has_lanes else None
         self._channel: Channel | None = None
         self._write_lock = threading.Lock()

@@ -93,6 +93,7 @@ class Session:
         wait_for_input: WaitForInput,
         start_stream: StartStream | None,
         use_lanes: bool = False,
+        flush_disk: Callable[[], None] = lambda: None,
     ) -> None:
         """Create a session that is not yet connected.
 
@@ -105,10 +106,12 @@ class Session:
             use_lanes: whether the caller can run reads in parallel. If so, and the adapter has several lanes, `step`
                 stops at a read and opens a run. The caller serves it with `start_read` and `finish_read`, and calls
                 `step` again only when the lanes are idle.
+            flush_disk: called after the adapter's `close_disk`, before that is confirmed.
         """
         self._adapter = adapter
         self._selective = cast(Selective, adapter) if getattr(adapter, "can_try", False) else None
         self._image = image
+        self._flush_disk = flush_disk
         self._wait_for_input = wait_for_input
         self._start_stream = start_stream if adapter.snapshot == "concurrent" else None
         self._covered = adapter.cursor() - 1
@@ -262,6 +265,7 @@ class Session:
                 self._end_reads()
             self.is_disk_closed = True
             self._adapter.close_disk()
+            self._flush_disk()
             self.emit_notices()
             self.wants_notices = False
         self.emit(encode_frame(Pong(message.token)))

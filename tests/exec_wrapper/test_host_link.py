@@ -4,11 +4,15 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from unittest.mock import Mock, patch
 
 import pytest
 
-from exec_wrapper.host_link import SLOW_STEP_S, failure_text
+from exec_wrapper.host_link import SLOW_STEP_S, HostLink, failure_text
+from exec_wrapper.links import ListeningLink, VirtioLink
+from exec_wrapper.protocol.framing import encode_frame
 from exec_wrapper.protocol.wire import (
+    CLOSE_TOKEN,
     NOTICES_TOKEN,
     TEXT_BYTES_MAX,
     CancelState,
@@ -211,3 +215,15 @@ def test_an_idle_wrapper_sends_a_notice_only_to_a_manager_that_has_asked() -> No
             assert channel.hear() == [Pong(NOTICES_TOKEN)]
             assert adapter.send(notice)
             assert channel.hear() == [notice]
+
+
+@pytest.mark.parametrize(("kind", "flushes"), [(VirtioLink, ["sync"]), (ListeningLink, [])])
+def test_only_a_virtual_machine_flushes_its_closed_disk(kind: type, flushes: list[str]) -> None:
+    """Elsewhere the cache is the host's, which outlasts the domain and is shared with others."""
+    adapter, link, calls = RecordingAdapter(), Mock(spec=kind), Mock()
+    adapter.close_disk = calls.close_disk
+    link.open_channel.return_value.write = calls.write
+    link.open_channel.return_value.read.side_effect = [encode_frame(HELLO), encode_frame(Ping(CLOSE_TOKEN)), EOFError]
+    with patch("os.sync", calls.sync):
+        HostLink(adapter, link, "").serve()
+    assert [call[0] for call in calls.mock_calls][:-1] == ["write", "close_disk", *flushes, "write"]
