@@ -7,6 +7,7 @@ from typing import Final
 import pymysql
 from sqlalchemy import URL
 
+from rubis_adapter.schema import SERVICE_TABLES
 from rubis_adapter.tiers.database_server import APPLICATION_USER, DATABASE, DatabaseServer
 from rubis_adapter.tiers.tier_process import accepts_connections, find_program
 
@@ -58,8 +59,12 @@ class MariaDbServer(DatabaseServer):
         return self._url(APPLICATION_USER)
 
     def tidy(self) -> None:
-        """Make the shutdown purge the old versions of rows."""
+        """Sample the tables for the planner, and make the shutdown purge the old versions of rows.
+
+        InnoDB samples a table some seconds after a tenth of it has changed, but forgets those changes at a shutdown.
+        """
         with pymysql.connect(unix_socket=self._socket, user=ADMINISTRATOR) as connection, connection.cursor() as cursor:
+            cursor.execute("ANALYZE TABLE " + ", ".join(f"{DATABASE}.{table.name}" for table in SERVICE_TABLES))
             cursor.execute("SET GLOBAL innodb_fast_shutdown = 0")
 
     @property

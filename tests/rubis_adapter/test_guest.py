@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -21,10 +22,12 @@ from exec_wrapper.protocol.wire import (
     WrapperHello,
 )
 from exec_wrapper.service_adapter import UPDATER_VARIABLE
-from rubis_adapter.tiers.service_processes import DatabaseKind
+from rubis_adapter.databases import open_engine
+from rubis_adapter.guest import ReplicaOfRubis
+from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration
 from tests.rubis_adapter.guest_link import DEADLINE_SECONDS, Manager, group_members
 from tests.rubis_adapter.replicas import KINDS, Replicas
-from tests.rubis_adapter.running_replica import START_US, page_request
+from tests.rubis_adapter.running_replica import MINI, PART_BYTES_MAX, START_US, page_request
 from tests.waiting import until
 
 pytestmark = [pytest.mark.db, pytest.mark.long]
@@ -86,3 +89,19 @@ def test_an_updater_runs_only_the_database_and_shuts_it_down(directory: Path, ki
             guest.kill()
             guest.wait(DEADLINE_SECONDS)
         link.unlink(missing_ok=True)
+
+
+@pytest.mark.parametrize("kind", [DatabaseKind.MARIADB])
+def test_an_updater_leaves_statistics_of_what_it_has_loaded(directory: Path, kind: DatabaseKind) -> None:
+    replica = ReplicaOfRubis(ServiceConfiguration(kind, directory / "data", directory / "run", is_updater=True))
+    with ExitStack() as cleanup:
+        cleanup.callback(replica.stop)
+        replica.start()
+        replica.adapter.set_state(1, 1, iter(list(replica.adapter.take_state(1, 1, PART_BYTES_MAX))))
+        replica.adapter.close_disk()
+        replica.start()
+        engine = open_engine(replica.processes.database.administrator_url())
+        cleanup.callback(engine.dispose)
+        with engine.connect() as connection:
+            counts = dict(connection.exec_driver_sql("SELECT table_name, n_rows FROM mysql.innodb_table_stats").all())
+    assert (counts["users"], counts["bids"], counts["buy_now"]) == (MINI.users, MINI.bids, MINI.buy_now)
