@@ -35,8 +35,10 @@ from replica_manager.server.domains.segment_frames import batch_bytes
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.host_load import load_timeout
 
 LOOK_S = 1.0
+DELETE_AGAIN_S = 10.0
 MEASURE_S = 600
 """How often a server without clean disks looks whether its replicas have grown."""
 DISK_FACTOR = 16
@@ -71,6 +73,9 @@ class CleanDiskShell:
         self._saved: list[CleanDisk] = []
         self._written_history = ""
         self._swept: object = None
+        self._objections: list[str] = []
+        """Why the last sweep has left something."""
+        self._swept_s = 0.0
         self._measure_at_s = 0.0
         self._tried_bytes = 0
         """The last size of a replica that was large enough for a rebuild to find out the size of the snapshot."""
@@ -198,9 +203,24 @@ class CleanDiskShell:
         async with self._saving:  # A save in progress may list a disk that the core has just discarded.
             disks = [*self._disks.in_use, *self._saved]
         kept = {*map(self._files.path_of, disks), *([self.updates.directory] if self.updates else ())}
-        if kept != self._swept:
-            self._swept = kept
-            await asyncio.to_thread(delete_disks, self._files.unused(kept))
+        if kept != self._swept or (self._objections and time.monotonic() >= self._swept_s + DELETE_AGAIN_S):
+            self._swept, known, updater = kept, self._objections, self._host.updater
+            self._objections = await asyncio.to_thread(delete_disks, self._files.unused(kept))
+            self._swept_s = time.monotonic()
+            for reason in self._objections:
+                if reason not in known:
+                    updater.on_domain_event("disk_left", updater.name, reason=reason)
+
+    @contextlib.asynccontextmanager
+    async def _in_time(self, disk: CleanDisk, work: str) -> AsyncIterator[None]:
+        """Limit a copy or a flush, for which a repair may wait. Neither does more than the disk's rebuild has done."""
+        cost_ms = disk.cost_ms or monotonic_ms() - disk.rebuilt_ms
+        limit_s = max(self._config.timeouts.boot_ms, 2 * cost_ms) / 1000
+        try:
+            async with load_timeout(limit_s):
+                yield
+        except TimeoutError as error:
+            raise CleanDiskError(f"{self._files.path_of(disk)} was not {work} within {limit_s:g} s") from error
 
     async def _replica_bytes(self) -> int:
         paths = self._host.domains.disks().values()
@@ -235,7 +255,8 @@ class CleanDiskShell:
     async def _run(self, job: Build | Update) -> None:
         try:
             await (self._build(job.disk) if isinstance(job, Build) else self._update(job.disk))
-            await make_durable(self._files.path_of(job.disk))
+            async with self._in_time(job.disk, "flushed"):
+                await make_durable(self._files.path_of(job.disk))
         except _FAILURES as error:
             self._swept = None
             self._disks.on_failed(str(error))
@@ -281,7 +302,8 @@ class CleanDiskShell:
         """Give a fresh domain a copy of a disk, in the same directory. Raises `CleanDiskError` and `OSError`."""
         await self._kept().require(disk.cursor, self._core.feeds[domain].cursor)
         source = self._files.path_of(disk)
-        await clone(source, source.with_name(disk_name(self._config, domain)))
+        async with self._in_time(disk, "copied"):
+            await clone(source, source.with_name(disk_name(self._config, domain)))
 
     async def connect_clone(
         self,

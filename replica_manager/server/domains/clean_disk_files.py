@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import os
+import re
 import shutil
 import time
 from collections.abc import Collection, Iterable
@@ -20,6 +22,7 @@ from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file, sync_directory
 
 DIRECTORY, _NOTES = "clean-disks", "notes.json"
+_OF_A_DISK = re.compile(r"s\d+\.clean-\d+-\d+(?:\.qcow2)?(?:\.new)?")
 
 
 class CleanDiskError(Exception):
@@ -96,12 +99,16 @@ class CleanDiskFiles:
             (self.directory / _NOTES).unlink()
             sync_directory(self.directory)
 
+    def disks_in(self, directory: Path) -> list[Path]:
+        """Return this server's clean disks, finished or not. An operator's copy under a longer name is none."""
+        return [path for path in directory.glob(f"{self._prefix}*") if _OF_A_DISK.fullmatch(path.name)]
+
     def unused(self, kept: Collection[Path]) -> list[Path]:
         """Return the disks and the directories of updates that are not `kept`."""
         found: list[Path] = []
-        for directory, pattern in ((self.directory, "*"), *((one, f"{self._prefix}*") for one in self.storage)):
+        for directory in (self.directory, *self.storage):
             with contextlib.suppress(OSError):  # Nothing can be deleted from a failed disk.
-                found += directory.glob(pattern)
+                found += directory.glob("*") if directory is self.directory else self.disks_in(directory)
         return [
             path
             for path in found
@@ -117,9 +124,18 @@ def require_room(directory: Path, byte_count: int) -> None:
         raise CleanDiskError(f"{directory} has {usage.free >> 20} MiB free, and {needed >> 20} MiB are needed")
 
 
+def _resolve(disk: Path) -> Path:
+    """Return what is to be copied. Through the copy of a symbolic link, a clone would write to the clean disk (D8)."""
+    real = disk.resolve()
+    for link in (Path(top, name) for top, _, names in real.walk() for name in names):
+        if link.is_symlink() and any(map(Path(os.path.normpath(link.readlink())).is_relative_to, (disk, real))):
+            raise CleanDiskError(f"{link} is an absolute symbolic link into its own disk")
+    return real
+
+
 async def clone(source: Path, target: Path) -> None:
     """Copy a disk durably. With reflinks, the two share their blocks. Raises `CleanDiskError` and `OSError`."""
-    shortage = None
+    source, shortage = await asyncio.to_thread(_resolve, source), None
     try:
         await asyncio.to_thread(lambda: require_room(target.parent, bytes_of(source)))
     except CleanDiskError as error:

@@ -22,4 +22,4 @@ def delete_clean_disks(config: Config, server: int) -> None:
     for directory in files.storage:
         with contextlib.suppress(OSError):
             if not foreign_owner(config, directory, server):
-                delete_disks(list(directory.glob(f"s{server}.clean-*")))
+                delete_disks(files.disks_in(directory))

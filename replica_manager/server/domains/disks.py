@@ -178,6 +178,8 @@ def delete_disks(disks: Iterable[Path]) -> list[str]:
         try:
             if mount := next((top for top, _, _ in os.walk(disk) if os.path.ismount(top)), None):
                 objections.append(f"The disk {disk} cannot be deleted: {mount} is a mount point.")
+            elif disk.is_symlink() and disk.is_dir():
+                objections.append(f"The disk {disk} cannot be deleted: it is a symbolic link.")
             elif disk.is_dir():
                 shutil.rmtree(disk)
             else:

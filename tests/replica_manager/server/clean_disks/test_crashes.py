@@ -7,18 +7,20 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from replica_manager.config.schema import Config
-from replica_manager.core.clean_disk_records import CleanDisk, CleanDiskSettings
+from replica_manager.core.clean_disk_records import CleanDisk, CleanDiskSettings, Update
 from replica_manager.core.clean_disks.upkeep import CleanDisks
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.server.clean_disks import shell as shell_module
 from replica_manager.server.clean_disks.shell import CleanDiskShell
-from replica_manager.server.domains.clean_disk_files import CleanDiskFiles, clone
+from replica_manager.server.domains.clean_disk_files import CleanDiskError, CleanDiskFiles, clone
+from replica_manager.server.domains.clean_disk_removal import delete_clean_disks
 from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.storage.member_log import put_history, read_history
@@ -64,6 +66,42 @@ def test_a_disk_is_deleted_only_once_the_notes_no_longer_name_it(config: Config,
         await shell.close()
 
     asyncio.run(scenario())
+
+
+def test_a_disk_that_cannot_be_deleted_is_reported_once_and_tried_again(config: Config, monkeypatch) -> None:
+    left, (shell, _, host) = CleanDiskFiles(config, 0).path_of(DISK._replace(point=1)), opened(config)
+    left.mkdir()
+    monkeypatch.setattr(shell_module, "DELETE_AGAIN_S", 0)
+    with monkeypatch.context() as busy:
+        busy.setattr("shutil.rmtree", Mock(side_effect=OSError(errno.EBUSY, "busy")))
+        asyncio.run(shell._sweep())
+        asyncio.run(shell._sweep())
+    asyncio.run(shell._sweep())
+    assert not left.exists()
+    assert [call.args[0] for call in host.updater.on_domain_event.mock_calls] == ["disk_left"]
+
+
+def test_an_operators_copy_is_left_alone(config: Config) -> None:
+    disk = CleanDiskFiles(config, 0).path_of(DISK)
+    copy = disk.with_name(f"{disk.name}.bak")
+    copy.mkdir()
+    asyncio.run(opened(config)[0]._sweep())
+    delete_clean_disks(config, 0)
+    assert (disk.exists(), copy.exists()) == (False, True)
+
+
+def test_a_copy_or_a_flush_that_hangs_fails(config: Config, monkeypatch) -> None:
+    shell, disks, _ = opened(config)
+    shell._core.feeds = MagicMock(**{"__getitem__.return_value.cursor": DISK.cursor})
+    monkeypatch.setattr(shell_module, "load_timeout", lambda _: asyncio.timeout(0))
+    for name in ("clone", "make_durable"):
+        monkeypatch.setattr(shell_module, name, lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(shell, "_update", lambda _: asyncio.sleep(0))
+    with pytest.raises(CleanDiskError, match="was not copied"):
+        asyncio.run(shell.copy(DISK, "s0.g3"))
+    disks.job = Update(DISK)
+    asyncio.run(shell._run(disks.job))
+    assert (disks.job, disks.disks) == (None, [])
 
 
 def test_the_log_disowns_discarded_disks_at_once(config: Config) -> None:

@@ -43,6 +43,25 @@ def test_notes_with_any_changed_bit_name_no_other_disk(tmp_path: Path) -> None:
         assert load() in ([], [("history", disk)])
 
 
+def test_a_disk_that_was_moved_and_linked_is_still_copied(source: Path) -> None:
+    link, target = source.with_name("link"), source.with_name("target")
+    link.symlink_to(source)
+    asyncio.run(clone(link, target))
+    assert not target.samefile(source)
+    assert target.read_bytes() == source.read_bytes()
+
+
+def test_no_link_of_a_copy_leads_into_the_clean_disk(tmp_path: Path) -> None:
+    disk = tmp_path / "disk"
+    (disk / "data").mkdir(parents=True)
+    (disk / "relative").symlink_to("data")
+    (disk / "of the guest").symlink_to("/var/lib/data")
+    asyncio.run(clone(disk, tmp_path / "first"))
+    (disk / "absolute").symlink_to(disk / "data")
+    with pytest.raises(CleanDiskError, match="symbolic link"):
+        asyncio.run(clone(disk, tmp_path / "second"))
+
+
 @pytest.mark.parametrize("has_reflinks", [False, True])
 def test_without_room_only_a_reflink_is_made(source: Path, monkeypatch: pytest.MonkeyPatch, has_reflinks: bool) -> None:
     script = f'touch "$6"; [ "$3" = --reflink=always ] && exit {int(not has_reflinks)}; touch "$5.copied"'
