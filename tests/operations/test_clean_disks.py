@@ -1,13 +1,14 @@
 """Clean disks in cells of processes (docs/internals/rules/clean-disks.md)."""
 
 import signal
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.operations.live_cell import LiveCell
+from tests.operations.live_cell import COMMAND, SERVICE, LiveCell
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -130,3 +131,15 @@ def test_clean_disks_outlast_a_restart_but_not_a_resilient_recovery(make_cell: C
     cell.wait("the rebuild", lambda: count(cell, "clean_disk_built") == 8)
     cell.wait("the deletion", lambda: not any(map(Path.exists, former)))
     cell.ok("checkpoint")
+
+
+@pytest.mark.long
+def test_a_service_in_memory_goes_on_with_snapshots(make_cell: Callable[..., LiveCell]) -> None:
+    command = COMMAND.format(python=sys.executable, service=SERVICE).replace(', "--directory", "{disk}"', "")
+    cell = started(make_cell, service_lines=command)
+    for number in range(12):
+        cell.put_and_get(b"%d" % number)
+    cell.wait("the end of the clean disks", lambda: not any("clean_disks" in cell.ask(one) for one in (0, 1)))
+    discarded = count(cell, "clean_disk_discarded")
+    cell.ok("recover")
+    assert (count(cell, "clean_disk_discarded"), count(cell, "domain_cloned")) == (discarded, 0)
