@@ -95,7 +95,7 @@ class ProactiveRecovery:
         self.rebuild_period_ms = 0
         """A resilient recovery costs about as much as a rebuild of the clean disks, so it is no more frequent (D12)."""
         self._has_missed_server = True
-        """Whether a server, perhaps this one, has been away since the last recovery. It may have been mended."""
+        """Whether a server, perhaps this one, has been away since the last recovery began. It may be mended."""
         self.last: dict[str, object] | None = None
         """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}
@@ -135,6 +135,7 @@ class ProactiveRecovery:
         if effect.image:
             output.events.append(NamedEvent("roll_out_step_began", {**data, "image": effect.image}))
         else:
+            self._has_missed_server = not self._has_all_servers
             output.events.append(NamedEvent("recovery_began", data))
 
     def on_refused(self, token: int) -> None:
@@ -157,7 +158,6 @@ class ProactiveRecovery:
             return
         self._rested_since_ms = now_ms
         self._updates = 0
-        self._has_missed_server = not self._has_all_servers
         self.last = data
         output.events.append(NamedEvent("recovery_incomplete" if effect.given_up else "recovery_complete", data))
 
@@ -192,8 +192,10 @@ class ProactiveRecovery:
         rested_ms = now_ms - self._rested_since_ms
         # The last `debt` recoveries were incomplete, so repeat early, with exponential backoff. Without one of the
         # servers, the repetition would be incomplete too.
-        if debt and self._has_all_servers and (debt <= FOLLOW_UPS_MAX or self._has_missed_server):
-            return rested_ms >= FOLLOW_UP_MS << (min(debt, FOLLOW_UPS_MAX) - 1)
+        if debt and self._has_all_servers:
+            has_paused = rested_ms >= FOLLOW_UP_MS << (debt - 1)
+            if debt <= FOLLOW_UPS_MAX or (self._has_missed_server and has_paused):
+                return has_paused
         return 0 < settings.updates <= self._updates or 0 < settings.interval_ms <= rested_ms + self._earlier_ms
 
     def _maybe_begin(self, now_ms: int, output: CoreOutput) -> None:

@@ -148,19 +148,20 @@ def test_after_one_that_did_not_renew_every_server_the_next_comes_soon_and_compa
 def test_after_more_than_five_of_those_the_next_waits_for_its_time() -> None:
     bench = Bench(RecoverySettings(interval_ms=10_000_000))
     bench.cell.recoveries.debt = 6
-    bench.recovery.on_ended(RecoveryEnded(6, RESILIENT, 0, (), ((1, "it has failed"),)), START_MS, bench.output)
+    bench.recovery.on_began(RecoveryBegan(6, RESILIENT, 0), bench.output)
     assert bench.tick(START_MS + 9_999_999) == []
     assert bench.tick(START_MS + 10_000_000) == [RecoveryBegun(RESILIENT, 1, 0)]
 
 
-def test_it_does_not_wait_if_a_server_has_returned() -> None:
+def test_it_only_pauses_if_a_server_has_returned() -> None:
     bench = Bench(RecoverySettings(interval_ms=10_000_000))
     bench.cell.recoveries.debt = 6
-    bench.recovery.on_ended(RecoveryEnded(6, RESILIENT, 0, (), ((1, "it has failed"),)), START_MS, bench.output)
+    bench.recovery.on_began(RecoveryBegan(6, RESILIENT, 0), bench.output)
     bench.cell.members[1].is_live = False
-    assert bench.tick(START_MS + 40_000) == []
+    assert bench.tick(START_MS + 1_000) == []
     bench.cell.members[1].is_live = True
-    assert bench.tick(START_MS + 40_000) == [RecoveryBegun(RESILIENT, 1, 0)]
+    assert bench.tick(START_MS + 63_999) == []
+    assert bench.tick(START_MS + 64_000) == [RecoveryBegun(RESILIENT, 1, 0)]
 
 
 # -- its steps -----------------------------------------------------------------------------------------------------
