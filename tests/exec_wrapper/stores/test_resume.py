@@ -160,6 +160,19 @@ def test_a_power_cut_around_a_closed_disk_leaves_the_synced_state(domain: Domain
 
 
 @pytest.mark.long
+def test_a_closed_disk_has_no_space_for_forgotten_history(domain: Domain) -> None:
+    if domain.kind != "postgresql":
+        pytest.skip("only PostgreSQL has its history in a table")
+    domain.state.sync()
+    domain.request("INSERT INTO t (name) SELECT n FROM generate_series(1, 2000) n")
+    domain.state.sync()
+    domain.state.close_disk(domain.service, tidies=True)
+    assert domain.restart("power cut")
+    size = domain.state.stores[domain.kind]._session.query("SELECT pg_relation_size('spare_capture.history')")
+    assert size == [(8192,)]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("step", ["tidy", "leave", "shut_down_database"])
 def test_a_power_cut_while_the_disk_is_closed_spares_the_database_a_rebuild(domain: Domain, step: str) -> None:
     domain.request("INSERT INTO t (name) VALUES ('synced')")
