@@ -68,14 +68,14 @@ class Group:
         reached = self._jobs.survey(found)
         busy = self._jobs.busy_shells
         working = sorted(pid for pid in found if pid == self.first.pid or found[pid].name not in IDLE_PROGRAMS)
-        passed = {pid for pid in busy if not handles(pid, self._stop_signal)}  # A trap stops its shell's children.
+        passed = {pid for pid in busy if not self._jobs.has_handler(pid)}  # A trap stops its shell's children.
         tops = deque(pid for pid in working if found[pid].parent not in found or found[pid].parent in passed)
         while tops:
             pid = tops.popleft()
             if pid in self._signalled or pid in busy or pid in self._jobs.of_cron:
                 continue
             is_job = self._is_job(pid) and not is_cron([found[pid].name])
-            if not is_job or handles(pid, self._stop_signal):
+            if not is_job or self._jobs.has_handler(pid):
                 self._signal(pid, found[pid].name, is_job)
                 reached.add(pid)
             elif is_shell(pid):  # A script may finish its steps, but a worker that it runs must stop.
@@ -87,7 +87,7 @@ class Group:
         """End the `sleep` of each shell that has just got the signal, because its trap would wait for that."""
         for pid, (name, parent) in sorted(found.items()):
             if name == "sleep" and parent in reached and is_shell(parent) and handles(parent, self._stop_signal):
-                signal_first_thread(pid, signal.SIGTERM)
+                signal_first_thread(pid, signal.SIGINT if self._stop_signal == signal.SIGINT else signal.SIGTERM)
 
     def _is_job(self, pid: int) -> bool:
         return pid in self._jobs.process_ids or pid in self._descendants

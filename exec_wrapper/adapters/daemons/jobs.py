@@ -11,7 +11,7 @@ from pathlib import Path
 
 from exec_wrapper.adapters.container.server import listeners, unix_listeners
 from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, SHELLS, is_cron
-from exec_wrapper.adapters.daemons.signals import handles, ignores
+from exec_wrapper.adapters.daemons.signals import handles, ignores, inner_id
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.process_table import ProcessInfo
 from exec_wrapper.adapters.supervisor import Protection, Supervisor
@@ -57,7 +57,7 @@ class Jobs:
                 continue
             for pid in below[parent]:
                 self._note_child(pid, found[pid])
-            if is_shell(parent) and parent not in self.process_ids and self._is_busy(parent, below[parent]):
+            if is_shell(parent) and parent not in self.process_ids and self._is_busy(parent, found):
                 busy.add(parent)
         for pid in sorted(busy ^ self.busy_shells):
             self._supervisor.protect(pid, Protection.SHIELDED if pid in busy else Protection.NONE)
@@ -80,12 +80,25 @@ class Jobs:
             self.process_ids.add(pid)
             self._supervisor.protect(pid, Protection.WATCHED if is_command else Protection.SPARED)
 
-    def _is_busy(self, shell: int, children: list[int]) -> bool:
+    def has_handler(self, pid: int) -> bool:
+        """Whether a process handles the stop signal. A shell catches SIGINT even without a trap."""
+        is_unclear = self._stop_signal == signal.SIGINT and is_shell(pid)
+        return handles(pid, signal.SIGTERM if is_unclear else self._stop_signal)
+
+    def _runs_in_foreground(self, pid: int, shell: int) -> bool:
+        """Whether the newest child of a shell is work that it waits for, and no filter of a server's output."""
+        source = process_table.open_paths(pid).get(f"/proc/{pid}/fd/0", "")
+        pipes = (path for server in self._servers - {shell} for path in process_table.open_paths(server).values())
+        return not _is_in_background(pid, shell) and not (source.startswith("pipe:") and source in pipes)
+
+    def _is_busy(self, shell: int, found: dict[int, ProcessInfo]) -> bool:
+        children = sorted((pid for pid in found if found[pid].parent == shell), key=inner_id)
         jobs = [pid for pid in children if pid in self.process_ids]
-        self._handlers.update(pid for pid in jobs if handles(pid, self._stop_signal))
-        has_trap = handles(shell, self._stop_signal)
+        self._handlers.update(filter(self.has_handler, jobs))
+        has_trap = self.has_handler(shell)
         if has_trap:  # That stops its workers, and what it has started in the background.
-            jobs = [pid for pid in jobs if pid not in self._handlers and not _is_in_background(pid, shell)]
+            jobs = [pid for pid in jobs if pid == children[-1] and pid not in self._handlers]
+            jobs = [pid for pid in jobs if self._runs_in_foreground(pid, shell)]
         for pid in jobs:
             line = _command_line(pid)
             earlier = self._commands[shell].setdefault(line, pid)
@@ -103,8 +116,12 @@ def is_shell(process_id: int) -> bool:
 
 
 def _is_in_background(process_id: int, parent: int) -> bool:
-    """What a shell starts with `&` ignores SIGINT. Source: POSIX, Shell Command Language, 2.12."""
-    return ignores(process_id, signal.SIGINT) and not ignores(parent, signal.SIGINT)
+    """What a shell starts with `&` ignores SIGINT and SIGQUIT. Source: POSIX, Shell Command Language, 2.12.
+
+    A program may have set a handler for one of them. Bash always ignores SIGQUIT.
+    """
+    numbers = [signal.SIGINT] if is_shell(process_id) else [signal.SIGINT, signal.SIGQUIT]
+    return any(ignores(process_id, number) for number in numbers) and not ignores(parent, signal.SIGINT)
 
 
 def _listening(address: str, process_ids: list[int]) -> set[int]:

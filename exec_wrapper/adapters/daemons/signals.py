@@ -19,6 +19,11 @@ def ignores(process_id: int, number: int) -> bool:
     return _has_signal(_status(process_id), "SigIgn", number)
 
 
+def inner_id(process_id: int) -> int:
+    """Return the id of a process in its own namespace, which is equal on all replicas. 0 if it is gone."""
+    return int(_status(process_id).partition("\nNSpid:")[2].partition("\n")[0].rpartition("\t")[2] or 0)
+
+
 def signal_first_thread(process_id: int, number: int) -> None:
     """Signal a process's main thread, as Linux prefers. While that waits for its turn, kill(2) would pick another."""
     status = _status(process_id)

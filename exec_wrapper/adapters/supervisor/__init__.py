@@ -46,11 +46,11 @@ class Protection(IntEnum):
 
     NONE = 0
     SPARED = 1
-    """A signal for which it has no handler is held back, unless the adapter or a protected process has sent it."""
+    """A signal for which it has no handler is held back, unless the adapter or a job has sent it."""
     WATCHED = 2
     """It is spared, and its death by a signal is reported."""
     SHIELDED = 3
-    """It is spared even the signals for which it has a handler."""
+    """A busy shell, which is no job. It is spared even the signals for which it has a handler."""
 
 
 class Report(NamedTuple):

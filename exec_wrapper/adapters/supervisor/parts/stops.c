@@ -11,10 +11,10 @@ static void protect(pid_t process, enum protection protection) {
     first->deferred_signal = 0;
 }
 
-static bool is_protected(pid_t inner_id) {
+static bool is_job(pid_t inner_id) {
     struct thread *one = threads;
     while (one && !(one->is_traced && one->inner_id == inner_id)) one = one->next;
-    return one && one->protection;
+    return one && (one->protection == SPARED || one->protection == WATCHED);
 }
 
 /* Call this when a thread is about to get a signal. A sender outside the daemon's namespace has no id. */
@@ -24,13 +24,13 @@ static void screen_signal(struct thread *one) {
     if (!first || ptrace(PTRACE_GETSIGINFO, one->id, 0, &info)) return;
     if (info.si_code != SI_USER && info.si_code != SI_TKILL) return;
     bool is_stop = one->signal == SIGTERM || one->signal == SIGINT || one->signal == SIGQUIT;
-    if (!info.si_pid) {
-        first->given_signal = one->signal;
-    } else if (is_stop && one->signal == first->given_signal && info.si_pid != first->inner_id) {
+    if (is_stop && one->signal == first->given_signal && info.si_pid != first->inner_id) {
         one->signal = 0; /* Many programs take a second one for the order to exit at once. */
+    } else if (!info.si_pid) {
+        first->given_signal = one->signal;
     } else if (!first->protection || one->signal == SIGPIPE || one->signal == SIGCONT) {
         return;
-    } else if (is_protected(info.si_pid)) { /* A job may end its own helpers. */
+    } else if (is_job(info.si_pid)) { /* A job may end its own helpers. */
         if (first->protection == WATCHED && info.si_pid != first->inner_id && !first->given_signal) first->protection = SPARED;
     } else if (first->protection != SHIELDED && catches(one, one->signal)) {
         first->given_signal = one->signal;

@@ -36,6 +36,7 @@ A, B = step("a", 7), step("b", 1)
 """The stop signal comes after a second."""
 LOOP = f"while :; do {A}; {B}; sleep 600; done"
 WORKER = python("signal.signal(15, lambda *_: sys.exit()); time.sleep(600)")
+ON_INT = python("signal.signal(2, lambda *_: sys.exit()); time.sleep(600)")
 BACKEND = python("port = socket.create_server(('127.0.0.1', 3000)); time.sleep(600)")
 OBEYS = "signal.signal(15, lambda *_: (signal.signal(15, signal.SIG_DFL), signal.raise_signal(15)))"
 ONCE = "signal.signal(15, lambda *_: signal.signal(15, signal.SIG_DFL))"
@@ -53,6 +54,9 @@ FORMS = {
     "trap": ([], f'trap "trap \'\' TERM; kill $(jobs -p) \\$! \\$s; wait" TERM; "$@" & s=$!; {A} & wait', ["a"], ""),
     "loop with a trap": (init("killpg"), f'trap "exit 0" TERM; "$@" & {LOOP}', BOTH, ""),
     "sleep with a trap": ([], '"$@" & trap "kill $!; exit 0" TERM; while :; do sleep 600; done', [], ""),
+    "translating trap": ([], f'"$@" & s=$!; {ON_INT} & trap "kill $s; kill -INT $!; wait" TERM; wait', [], ""),
+    "slow trap": ([], f'"$@" & s=$!; {A} & stop() {{ {B}; kill $s $!; wait; }}; trap stop TERM; wait', ["b", "a"], ""),
+    "filter": ([], 'trap : EXIT; "$@" | grep -v noise', [], ""),
     "step with a handler": ([], f'"$@" & while :; do {WORKER}; {B}; sleep 600; done', ["b"], ""),
     "restarted worker": ([], f'"$@" & while :; do {WORKER}; done', [], ""),
     "one signal": (init("killpg"), f'"$@" & {step("b", 9, ONCE)} & {step("a", 7)}; :', BOTH, ""),
