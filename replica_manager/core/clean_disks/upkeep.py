@@ -5,7 +5,7 @@
     none                a disk is due, and the cell is calm      fetching
     fetching            the shell has stored the voted snapshot  building
     fetching            the snapshot fails, or gives way         none
-    building            each due disk is built, or one fails     none
+    building            each due disk is built, or has failed    none
 
 One updater runs at a time, for a `Build` or an `Update`. Updates go first, because a repair may wait for one.
 
@@ -225,6 +225,8 @@ class CleanDisks:
         if isinstance(job, Update):
             self.stock.discard(job.disk.origin, reason)
             self._note_failed_start(job.disk, reason)
+        elif self._rebuild is not None and self._rebuild.images and not self._rebuild.is_void:
+            self._emit("rebuild_failed", reason=reason)  # The other storage directory may be in order.
         else:
             self._give_up(reason)
 

@@ -199,6 +199,20 @@ def test_a_disk_is_rebuilt_by_age_as_often_as_its_cost_allows(cost_ms: int, due_
     assert server.events == ["rebuild_began", "rebuild_overdue", "rebuild_overdue"]
 
 
+def test_a_failed_directory_does_not_keep_the_other_from_its_disk() -> None:
+    server = Server()
+    server.disks.note_size(1000)
+    server.tick()
+    server.disks._export = Mock(filling=Mock(point=11, is_set=True))
+    server.disks.on_frame(StateSet(11), 1000, CoreOutput())
+    server.tick()
+    server.disks.on_failed("it is full")
+    server.tick()
+    server.disks.on_done()
+    assert ([disk.directory for disk in server.disks.disks], server.disks.is_rebuilding) == ([1], False)
+    assert server.events == ["rebuild_began", "rebuild_failed", "clean_disk_built"]
+
+
 def test_a_guess_that_was_too_large_does_not_hide_a_later_snapshot() -> None:
     server = Server()
     server.disks.note_size(1000)
