@@ -426,5 +426,6 @@ class CleanDisks:
         if rebuild is None or not rebuild.point or self._buffer.prefix < rebuild.point - 1:
             return None
         directory = min(rebuild.images)
-        point, image = rebuild.point, rebuild.images.pop(directory)
+        # After an import or a restore, the rebuild begins before the server's image is settled.
+        point, image = rebuild.point, rebuild.images.pop(directory) or self._images()[directory]
         return Build(CleanDisk(directory, image, point, point, point, rebuild.began_ms, 0))

@@ -213,6 +213,19 @@ def test_a_failed_directory_does_not_keep_the_other_from_its_disk() -> None:
     assert server.events == ["rebuild_began", "rebuild_failed", "clean_disk_built"]
 
 
+def test_a_rebuild_that_began_before_the_image_was_settled_is_not_in_vain() -> None:
+    server = Server()
+    server.disks.note_size(1000)
+    server.tick()
+    server.cell.roll_outs.settled[0] = "first"
+    server.disks._export = Mock(filling=Mock(point=11, is_set=True))
+    server.disks.on_frame(StateSet(11), 1000, CoreOutput())
+    for _ in range(2):
+        server.tick()
+        server.disks.on_done()
+    assert ([disk.image for disk in server.disks.disks], server.disks.due()) == (["first", "first"], {})
+
+
 def test_a_guess_that_was_too_large_does_not_hide_a_later_snapshot() -> None:
     server = Server()
     server.disks.note_size(1000)
