@@ -91,6 +91,8 @@ NOT_NEEDED = "no longer needed"
 
 ATTEMPTS_MAX = 3
 """Snapshot positions that are tried for one fresh domain before another domain is booted."""
+OPEN_DISK_WAIT_MS = 120_000
+"""A fresh domain that has waited this long for an updater, and as long as a rebuild takes, loads a snapshot."""
 
 
 class Booting:
@@ -154,7 +156,9 @@ class Booting:
             return
         disk = self._choose_disk()
         if disk is not None and not disk.is_closed:
-            return  # D9: its updater finishes first
+            if now_ms - self._needed_since_ms < max(OPEN_DISK_WAIT_MS, disk.cost_ms):
+                return  # D9: its updater finishes first
+            disk = None
         fresh = self.begin(output)
         if disk is not None:
             fresh.clean_disk = disk

@@ -165,6 +165,13 @@ def test_an_interrupted_update_is_finished_before_the_disk_is_copied() -> None:
     assert (len(server.tick().boots), server.disks.cloned) == (1, FIRST)
 
 
+def test_a_repair_loads_a_snapshot_if_the_updater_hangs() -> None:
+    server = Server(FIRST._replace(cursor=7, limit=9))
+    server.retire("s0.g2")
+    assert [len(server.tick(now_ms).boots) for now_ms in (0, 119_999, 120_000)] == [0, 0, 1]
+    assert server.disks.cloned is None
+
+
 @pytest.mark.parametrize(
     ("happening", "left"),
     [
