@@ -59,9 +59,11 @@ class Jobs:
                 self._note_child(pid, found[pid])
             if is_shell(parent) and parent not in self.process_ids and self._is_busy(parent, found):
                 busy.add(parent)
-        for pid in sorted(busy ^ self.busy_shells):
-            self._supervisor.protect(pid, Protection.SHIELDED if pid in busy else Protection.NONE)
+        for pid in sorted(busy - self.busy_shells):
+            self._supervisor.protect(pid, Protection.SHIELDED if handles(pid, self._stop_signal) else Protection.SPARED)
         released, self.busy_shells = self.busy_shells - busy, busy
+        for pid in sorted(released):
+            self._supervisor.protect(pid, Protection.NONE)
         return released
 
     def _note_servers(self, found: dict[int, ProcessInfo]) -> None:
@@ -85,11 +87,11 @@ class Jobs:
         is_unclear = self._stop_signal == signal.SIGINT and is_shell(pid)
         return handles(pid, signal.SIGTERM if is_unclear else self._stop_signal)
 
-    def _runs_in_foreground(self, pid: int, shell: int) -> bool:
-        """Whether the newest child of a shell is work that it waits for, and no filter of a server's output."""
-        source = process_table.open_paths(pid).get(f"/proc/{pid}/fd/0", "")
-        pipes = (path for server in self._servers - {shell} for path in process_table.open_paths(server).values())
-        return not _is_in_background(pid, shell) and not (source.startswith("pipe:") and source in pipes)
+    def _foreground(self, shell: int, children: list[int]) -> list[int]:
+        """Return the pipeline that a shell waits for, unless that has a server, which would never end."""
+        pipeline = _pipeline(shell, children)
+        is_work = self._servers.isdisjoint(pipeline) and not any(_is_in_background(pid, shell) for pid in pipeline)
+        return pipeline if is_work else []
 
     def _is_busy(self, shell: int, found: dict[int, ProcessInfo]) -> bool:
         children = sorted((pid for pid in found if found[pid].parent == shell), key=inner_id)
@@ -97,8 +99,7 @@ class Jobs:
         self._handlers.update(filter(self.has_handler, jobs))
         has_trap = self.has_handler(shell)
         if has_trap:  # That stops its workers, and what it has started in the background.
-            jobs = [pid for pid in jobs if pid == children[-1] and pid not in self._handlers]
-            jobs = [pid for pid in jobs if self._runs_in_foreground(pid, shell)]
+            jobs = [pid for pid in self._foreground(shell, children) if pid in jobs and pid not in self._handlers]
         for pid in jobs:
             line = _command_line(pid)
             earlier = self._commands[shell].setdefault(line, pid)
@@ -113,6 +114,20 @@ def is_shell(process_id: int) -> bool:
     with suppress(OSError):
         return Path(f"/proc/{process_id}/exe").readlink().name in {*SHELLS, "busybox"}
     return False
+
+
+def _pipeline(shell: int, children: list[int]) -> list[int]:
+    """Return the last of a shell's children, and the earlier ones that feed it."""
+    members = children[-1:]
+    for pid in reversed(children[:-1]):
+        source = _input(members[-1])
+        if source.startswith("pipe:") and source != _input(shell) and source in process_table.open_paths(pid).values():
+            members.append(pid)
+    return members
+
+
+def _input(process_id: int) -> str:
+    return process_table.open_paths(process_id).get(f"/proc/{process_id}/fd/0", "")
 
 
 def _is_in_background(process_id: int, parent: int) -> bool:

@@ -50,7 +50,7 @@ class Protection(IntEnum):
     WATCHED = 2
     """It is spared, and its death by a signal is reported."""
     SHIELDED = 3
-    """A busy shell, which is no job. It is spared even the signals for which it has a handler."""
+    """A shell with a trap. It is spared even the signals for which it has a handler, and it is no job."""
 
 
 class Report(NamedTuple):

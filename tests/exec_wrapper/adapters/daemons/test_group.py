@@ -22,10 +22,10 @@ def step(name: str, seconds: float, before: str = "") -> str:
 
 
 def init(target: str) -> list[str]:
-    """Like tini, which signals its child, or like dumb-init, which signals the child's group."""
+    """Like tini, which signals its child, or like dumb-init, which signals the group. The input is a pipe."""
     code = f"""
 import os, signal, subprocess, sys
-child = subprocess.Popen(sys.argv[1:], process_group=0)
+child = subprocess.Popen(sys.argv[1:], process_group=0, stdin=subprocess.PIPE)
 signal.signal(signal.SIGTERM, lambda *_: os.{target}(child.pid, signal.SIGTERM))
 sys.exit(128 - status if (status := child.wait()) < 0 else status)
 """
@@ -56,6 +56,8 @@ FORMS = {
     "sleep with a trap": ([], '"$@" & trap "kill $!; exit 0" TERM; while :; do sleep 600; done', [], ""),
     "translating trap": ([], f'"$@" & s=$!; {ON_INT} & trap "kill $s; kill -INT $!; wait" TERM; wait', [], ""),
     "slow trap": ([], f'"$@" & s=$!; {A} & stop() {{ {B}; kill $s $!; wait; }}; trap stop TERM; wait', ["b", "a"], ""),
+    "piped trap": ([], f'"$@" & trap "exit 0" TERM; while :; do {A} | cat; {B}; sleep 600; done', BOTH, ""),
+    "helper of a loop": ([], f'"$@" & while :; do {step("x", 99)} & {A}; kill $!; sleep 600; done', ["a"], ""),
     "filter": ([], 'trap : EXIT; "$@" | grep -v noise', [], ""),
     "step with a handler": ([], f'"$@" & while :; do {WORKER}; {B}; sleep 600; done', ["b"], ""),
     "restarted worker": ([], f'"$@" & while :; do {WORKER}; done', [], ""),
