@@ -133,6 +133,8 @@ def measure(name: str, directory: Path, images: Path, sizes_mib: list[int]) -> d
     kind, costs, found = KINDS[name], Costs(), {}
     with ExitStack() as stack:
         store = STORES[name](Place(stack, directory / name, images, UpdatesSection().refresh_updates_max, print_line))
+        logs = directory / f"{name}-logs"  # They explain a failure, and the cell's own are deleted with it.
+        stack.callback(shutil.copytree, store.cell.paths.log_directory, logs, dirs_exist_ok=True)
         for command in kind.set_up:
             store.run([command], False)
         for former_mib, size_mib in itertools.pairwise([0, *sizes_mib]):
