@@ -185,9 +185,12 @@ def _start(
     root: Tree | None = None,
     **options: Any,
 ) -> "subprocess.Popen[bytes]":
-    prctl = ctypes.CDLL(None).prctl
+    libc = ctypes.CDLL(None)
+    prctl, set_action = libc.prctl, libc.signal
 
     def prepare() -> None:
+        for number in (signal.SIGINT, signal.SIGQUIT) if supervisor else ():
+            set_action(int(number), None)  # A cell that a script has started with `&` ignores them; see `daemons.jobs`.
         if supervisor:
             show_own_processes(root)
             supervisor.attach()

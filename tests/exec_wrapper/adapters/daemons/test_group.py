@@ -1,8 +1,10 @@
 """At a stop, the work that a shell has in hand beside a kept server is finished, or its loss is reported."""
 
 import shlex
+import signal
 import sys
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -58,7 +60,7 @@ FORMS = {
     "slow trap": ([], f'"$@" & s=$!; {A} & stop() {{ {B}; kill $s $!; wait; }}; trap stop TERM; wait', ["b", "a"], ""),
     "piped trap": ([], f'"$@" & trap "exit 0" TERM; while :; do {A} | cat; {B}; sleep 600; done', BOTH, ""),
     "helper of a loop": ([], f'"$@" & while :; do {step("x", 99)} & {A}; kill $!; sleep 600; done', ["a"], ""),
-    "filter": ([], 'trap : EXIT; "$@" | grep -v noise', [], ""),
+    "filter": ([], 'trap : EXIT; "$@" | sed s/noise//', [], ""),
     "step with a handler": ([], f'"$@" & while :; do {WORKER}; {B}; sleep 600; done', ["b"], ""),
     "restarted worker": ([], f'"$@" & while :; do {WORKER}; done', [], ""),
     "one signal": (init("killpg"), f'"$@" & {step("b", 9, ONCE)} & {step("a", 7)}; :', BOTH, ""),
@@ -77,13 +79,15 @@ QUICK = ("group init", "subshell", "obeys")
 
 @pytest.mark.parametrize("shell", ["sh", long("bash")])
 @pytest.mark.parametrize("form", [form if form in QUICK else long(form) for form in FORMS])
-def test_a_job_beside_the_server_ends_or_its_loss_is_reported(cell: DaemonCell, form: str, shell: str) -> None:
+def test_a_job_beside_the_server_ends_or_its_loss_is_reported(request, cell: DaemonCell, form: str, shell: str) -> None:
+    """The adapter ignores SIGQUIT, as it does if a script has started the cell with `&`."""
     first, script, steps, alarm = FORMS[form]
 
     def below_shell(kept):
         server = kept.processes[0]
         return replace(kept, processes=[replace(server, command=[*first, shell, "-c", script, shell, *server.command])])
 
+    request.addfinalizer(partial(signal.signal, signal.SIGQUIT, signal.signal(signal.SIGQUIT, signal.SIG_IGN)))
     begin(cell, change=below_shell)
     cell.start_gateway()
     ask(cell, "0")
