@@ -60,7 +60,7 @@ class Jobs:
             if is_shell(parent) and parent not in self.process_ids and self._is_busy(parent, found):
                 busy.add(parent)
         for pid in sorted(busy - self.busy_shells):
-            self._supervisor.protect(pid, Protection.SHIELDED if handles(pid, self._stop_signal) else Protection.SPARED)
+            self._supervisor.protect(pid, Protection.SHIELDED)
         released, self.busy_shells = self.busy_shells - busy, busy
         for pid in sorted(released):
             self._supervisor.protect(pid, Protection.NONE)

@@ -50,7 +50,7 @@ class Protection(IntEnum):
     WATCHED = 2
     """It is spared, and its death by a signal is reported."""
     SHIELDED = 3
-    """A shell with a trap. It is spared even the signals for which it has a handler, and it is no job."""
+    """A busy shell. It is spared even the signals for which it has a handler, and it is no job."""
 
 
 class Report(NamedTuple):

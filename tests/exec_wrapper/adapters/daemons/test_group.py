@@ -59,7 +59,7 @@ FORMS = {
     "translating trap": ([], f'"$@" & s=$!; {ON_INT} & trap "kill $s; kill -INT $!; wait" TERM; wait', [], ""),
     "slow trap": ([], f'"$@" & s=$!; {A} & stop() {{ {B}; kill $s $!; wait; }}; trap stop TERM; wait', ["b", "a"], ""),
     "piped trap": ([], f'"$@" & trap "exit 0" TERM; while :; do {A} | cat; {B}; sleep 600; done', BOTH, ""),
-    "helper of a loop": ([], f'"$@" & while :; do {step("x", 99)} & {A}; kill $!; sleep 600; done', ["a"], ""),
+    "cleanup": ([], f'{A} & "$@"; kill $!', ["a"], ""),
     "filter": ([], 'trap : EXIT; "$@" | sed s/noise//', [], ""),
     "step with a handler": ([], f'"$@" & while :; do {WORKER}; {B}; sleep 600; done', ["b"], ""),
     "restarted worker": ([], f'"$@" & while :; do {WORKER}; done', [], ""),
